@@ -1,22 +1,43 @@
 //! Lets the arguments that name an existing resource take its ID as well.
 
+use super::tree::edit;
 use clap::builder::ValueParser;
 use clap::{Arg, Command};
 use hearth_types::Name;
 use plasmavmc_client::images::{ImageName, ImageNameError};
 
+/// The declared commands whose arguments of type [`Name`] may be IDs. Other commands parse some names by rules of their
+/// own, or take references as plain text.
+const COMMANDS: [&str; 7] = [
+    "vm",
+    "image",
+    "project",
+    "db",
+    "iam serviceaccount",
+    "iam organisation",
+    "iam folder",
+];
 /// The options that name an existing resource which has an ID.
-const OPTIONS: [&str; 3] = ["project", "vm", "volume"];
-/// Commands whose positional argument is stored as a name.
-const NAMING_COMMANDS: [&str; 2] = ["create", "set-project"];
+const OPTIONS: [&str; 6] = ["folder", "organisation", "parent", "project", "vm", "volume"];
 
-/// Widens the parsers of the command's own arguments.
-pub(super) fn accept_ids(command: Command) -> Command {
-    let names_something = NAMING_COMMANDS.contains(&command.get_name());
+pub(super) fn accept_ids(root: Command) -> Command {
+    let mut root = widen_own_parsers(root);
+    for path in COMMANDS {
+        root = edit(root, path, widen_parsers);
+    }
+    root
+}
+
+fn widen_parsers(command: Command) -> Command {
+    widen_own_parsers(command).mut_subcommands(widen_parsers)
+}
+
+fn widen_own_parsers(command: Command) -> Command {
+    let creates = command.get_name() == "create";
     command.mut_args(|arg| {
         let is_reference = match arg.get_long() {
             Some(name) => OPTIONS.contains(&name),
-            None => !names_something,
+            None => !creates,
         };
         if is_reference { with_id_parser(arg) } else { arg }
     })
@@ -49,6 +70,8 @@ mod tests {
             ("vm metrics ID --project ID", true),
             ("image show ID", true),
             ("project delete ID", true),
+            ("iam client update My_App --require-mfa", true),
+            ("iam service-account delete ID", true),
             ("project create ID", false),
             ("image create ID --from-vm web", false),
             ("project trash restore web --name ID", false),

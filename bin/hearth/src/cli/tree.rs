@@ -13,14 +13,14 @@ const ABBREVIATIONS: [(&str, &str); 2] = [("list", "ls"), ("delete", "rm")];
 const NOUN_ORDER: usize = 900;
 
 pub(crate) fn command() -> Command {
-    let root = spellings::apply(listing::with_list_options(Cli::command()));
+    let root = references::accept_ids(Cli::command());
+    let root = spellings::apply(listing::with_list_options(root));
     let root = with_conventions(root);
     help::with_overview(sections::apply(root))
 }
 
 /// Adds what all nouns and verbs of one name have in common.
-fn with_conventions(command: Command) -> Command {
-    let mut command = references::accept_ids(command);
+fn with_conventions(mut command: Command) -> Command {
     if command.has_subcommands() {
         // A missing verb is always the same error, whether or not there are global options.
         return command
