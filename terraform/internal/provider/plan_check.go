@@ -184,6 +184,9 @@ func (r *managed[M, P]) tryWithout(ctx context.Context, s *session, change plann
 			return deletion
 		}
 	}
+	if api.Kind(err) == "invalid_argument" && s.namesMissingResource(ctx, r.name, r.encode(ctx, model, trial.diagnostics)) {
+		err = api.NotFound("%v", err)
+	}
 	if isFaithful || api.Kind(err) == "" || api.IsNotFound(err) {
 		return asUncertainIfInconclusive(err, trial)
 	}

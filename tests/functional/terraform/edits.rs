@@ -159,7 +159,7 @@ pub(super) const VM_EDITS: &[AttributeEdit] = &[
     ("vcpus", |_, _| json!(2)),
     ("volume_buses", |_, _| json!(["virtio"])),
     ("volume_class", |_, _| json!("shared")),
-    ("wait_for", |_, _| json!("guest")),
+    ("wait_for", |_, _| json!(test_env::size("boot", "guest"))),
 ];
 
 /// The attributes of `hearth_vm` that have no random edit, with the reason.
@@ -180,6 +180,11 @@ pub(super) const OTHER_VM_ATTRIBUTES: &[(&str, &str)] = &[
 /// The name of a copy of the image `tiny`.
 pub(super) const SECOND_IMAGE: &str = "second";
 const SSH_KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl key#";
+
+/// Without `--full`, guests have no operating system.
+fn wait_target() -> &'static str {
+    test_env::size("running", "guest")
+}
 
 fn toggled(flag: &Value) -> Value {
     json!(*flag != true)
@@ -346,7 +351,7 @@ impl Editor {
                     "memory": "128MiB",
                     "disk_size": "512MiB",
                     "running": running,
-                    "wait_for": "guest",
+                    "wait_for": wait_target(),
                     "network": network,
                     "security_groups": [security_group],
         });
@@ -378,7 +383,12 @@ impl Editor {
 
     /// Attaches the volume with this Terraform address to a random VM.
     pub(super) fn attach_volume(&mut self, volume: &str) {
-        let attachment = json!({"volume": self.reference_to(volume), "vm": self.random_reference("vm")});
+        // A guest without an operating system releases no disk.
+        let attachment = json!({
+            "volume": self.reference_to(volume),
+            "vm": self.random_reference("vm"),
+            "stop_before_detach": !test_env::is_full(),
+        });
         // The attachment has its volume's label, so it replaces any earlier attachment of that volume.
         let attachment_address = volume.replace("volume.", "volume_attachment.");
         self.resources.insert(attachment_address, attachment);
@@ -427,7 +437,8 @@ impl Editor {
     }
 
     /// Applies one of [`VM_EDITS`] to a random VM.
-    pub(super) fn edit_vm(&mut self, (attribute, new_value): &AttributeEdit) {
+    pub(super) fn edit_vm(&mut self, edit: &AttributeEdit) {
+        let (attribute, new_value) = edit;
         let address = self.random_address("vm");
         let mut vm = self.resources[&address].clone();
         vm[attribute] = new_value(self, &vm);
