@@ -212,22 +212,18 @@ fn arguments_ask_for_json() -> bool {
     as_two_arguments || as_one_argument
 }
 
-/// Prints the help of `hearth` or of the noun that was given without a verb.
-fn print_help_of_incomplete_command() {
-    let arguments = std::env::args_os().chain(["--help".into()]);
-    if let Err(help) = crate::cli::command().try_get_matches_from(arguments) {
-        // Printing fails only if nobody reads the output.
-        let _ = help.print();
-    }
-}
-
 /// Prints the help, the version or a usage error, and returns the exit code.
-pub(crate) fn report_usage(error: &clap::Error) -> ExitCode {
+pub(crate) fn report_usage(error: &clap::Error, command: impl FnOnce() -> clap::Command) -> ExitCode {
     let wants_json = arguments_ask_for_json();
     // Clap reports `--help` and `--version` as errors too, but prints them to standard output.
     let is_help_or_version = !error.use_stderr();
     if !wants_json && error.kind() == clap::error::ErrorKind::MissingSubcommand {
-        print_help_of_incomplete_command();
+        // `hearth` alone, or a noun without a verb, gets its help.
+        let arguments = std::env::args_os().chain(["--help".into()]);
+        if let Err(help) = command().try_get_matches_from(arguments) {
+            // Printing fails only if nobody reads the output.
+            let _ = help.print();
+        }
         return ExitCode::from(USAGE_EXIT_CODE);
     }
     if !wants_json || is_help_or_version {

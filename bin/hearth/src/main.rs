@@ -52,7 +52,7 @@ fn main() -> ExitCode {
     }
     let cli::Invocation { cli, list } = match cli::parse(&arguments) {
         Ok(parsed) => parsed,
-        Err(error) => return failure::report_usage(&error),
+        Err(error) => return failure::report_usage(&error, cli::command),
     };
     let format = cli.global.output;
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {

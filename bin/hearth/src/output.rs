@@ -1,6 +1,6 @@
 //! Writes data to standard output (as a table, JSON or YAML), and messages and progress to standard error.
 //!
-//! Human-readable text passes through [`escape`], because much of it was written by other users and could
+//! Human-readable text passes through [`escape()`], because much of it was written by other users and could
 //! contain terminal control sequences. JSON and YAML are printed unchanged.
 //!
 //! A newer server may send fields and enum values that this release does not know. The client types drop or
@@ -8,6 +8,7 @@
 
 mod changes;
 mod columns;
+mod escape;
 mod selection;
 mod table;
 pub(crate) mod time;
@@ -28,6 +29,7 @@ pub(crate) use hearth_text::format::size as bytes;
 
 pub(crate) use self::changes::DetailMode;
 pub(crate) use self::columns::TableOptions;
+pub(crate) use self::escape::{escape, escape_except, escape_lines};
 pub(crate) use self::table::{list_cell, table};
 use self::unknown::{as_sent, has_unknown_values, restore_in_cells};
 use crate::failure::fail;
@@ -171,34 +173,7 @@ impl Output {
     }
 }
 
-/// Makes text safe to show as part of one line. Characters that move the cursor, start a terminal command,
-/// break the line or reorder it are written as escapes, such as `\n` or `\u{1b}`.
-pub(crate) fn escape(text: &str) -> String {
-    escape_except(text, &[])
-}
-
-/// Like [`escape`], but leaves the `allowed` characters unchanged.
-pub(crate) fn escape_except(text: &str, allowed: &[char]) -> String {
-    let mut escaped = String::with_capacity(text.len());
-    for c in text.chars() {
-        // Line and paragraph separators, and Unicode's Bidi_Control characters.
-        let breaks_or_reorders = matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        if (c.is_control() || breaks_or_reorders) && !allowed.contains(&c) {
-            escaped.extend(c.escape_default());
-        } else {
-            escaped.push(c);
-        }
-    }
-    escaped
-}
-
-/// Escapes a message that may have several lines. Each line after the first is marked as a continuation, so
-/// that it cannot be mistaken for a separate message.
-pub(crate) fn escape_lines(text: &str) -> String {
-    Vec::from_iter(text.trim_end_matches('\n').split('\n').map(escape)).join("\n  | ")
-}
-
-/// Prints a table or a document. Newlines and tabs are not escaped, so the caller must [`escape`] the values
+/// Prints a table or a document. Newlines and tabs are not escaped, so the caller must [`escape()`] the values
 /// within a line.
 pub(crate) fn print(text: &str) -> Result<()> {
     print_exact(&escape_except(text, &['\n', '\t']))

@@ -4,9 +4,9 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command};
 use hearth_types::{LabelSelector, ListOptions};
 
+use super::paths::edit;
 use super::selector::{SELECTOR_HELP, combine};
 use super::spellings::RENAMED;
-use super::tree::edit;
 use crate::output::TableOptions;
 
 pub(super) const LIST_OPTIONS_HEADING: &str = "List options";

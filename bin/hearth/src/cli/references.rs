@@ -1,6 +1,6 @@
 //! Lets the arguments that name an existing resource take its ID as well.
 
-use super::tree::edit;
+use super::paths::edit;
 use clap::builder::ValueParser;
 use clap::{Arg, Command};
 use hearth_types::Name;

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use clap::Command;
 
-use super::tree::edit;
+use super::paths::edit;
 
 /// The help of one or more commands that share most of their options.
 pub(super) struct Page {

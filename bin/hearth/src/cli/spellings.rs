@@ -6,7 +6,7 @@
 
 use clap::Command;
 
-use super::tree::{edit, find};
+use super::paths::{edit, find};
 
 /// Former and current spellings. The rows apply in order, and a noun takes its verbs along.
 pub(super) const RENAMED: &[(&str, &str)] = &[

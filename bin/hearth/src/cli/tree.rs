@@ -36,21 +36,6 @@ fn with_conventions(mut command: Command) -> Command {
     command
 }
 
-/// Returns the command at `path`, such as `vm snapshot`.
-pub(crate) fn find<'a>(root: &'a Command, path: &str) -> Option<&'a Command> {
-    path.split_whitespace()
-        .try_fold(root, |command, name| command.find_subcommand(name))
-}
-
-/// Replaces the command at `path`, which must exist, with the result of `change`.
-pub(super) fn edit(root: Command, path: &str, change: impl FnOnce(Command) -> Command) -> Command {
-    if path.is_empty() {
-        return change(root);
-    }
-    let (name, rest) = path.split_once(' ').unwrap_or((path, ""));
-    root.mut_subcommand(name, |child| edit(child, rest, change))
-}
-
 /// A parsed command line.
 pub(crate) struct Invocation {
     pub(crate) cli: Cli,

@@ -2,7 +2,7 @@
 
 use console::measure_text_width;
 
-use super::escape;
+use super::escape::escape;
 
 /// Maximum number of characters of a cell that are printed. JSON and YAML have the whole value.
 const MAX_CELL_CHARS: usize = 1000;
