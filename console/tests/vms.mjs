@@ -246,7 +246,7 @@ export async function remove(t) {
   const { page } = t;
   await t.step('the error of a missing VM stays through a poll', async () => {
     await t.open(`${LIST}/missing`);
-    await page.getByText('Not found').waitFor();
+    await page.getByText('Not found', { exact: true }).waitFor();
     // A second request shows that a poll has begun. It stays unanswered.
     await new Promise((polled) => page.route('**/vms/missing', polled));
     await page.evaluate(() => new Promise((painted) => window.requestAnimationFrame(() => setTimeout(painted))));

@@ -9,7 +9,7 @@ export interface Requirement {
 
 const KEY = String.raw`[\w./-]{1,63}`;
 const QUOTED = String.raw`"(?:[^"\\]|\\.)*"`;
-const SET_VALUE = String.raw`${QUOTED}|[^\s,)"][^,)]*`;
+const SET_VALUE = String.raw`${QUOTED}|[^\s,)"](?:[^,)]*[^\s,)])?`;
 const REQUIREMENT = new RegExp(
   String.raw`\s*(?:!\s*(?<absent>${KEY})|(?<key>${KEY})` +
     String.raw`(?:\s*(?<operator>!=|==|=(?!=))\s*(?<value>${QUOTED}|[^\s,"][^,]*)?` +
@@ -47,7 +47,7 @@ export function matchesSelector(selector: Requirement[], labels: Record<string, 
 }
 
 /** A term ends at a space, unless that is quoted or beside an operator or a comma. */
-const TERM = new RegExp(String.raw`(?:${QUOTED}|\s+(?:not)?in\s*\([^)]*\)?|\s*(?:!=|==?|,)\s*|\S)+`, 'g');
+const TERM = new RegExp(String.raw`(?:${QUOTED}|\s+(?:not)?in\s*\((?:${QUOTED}|[^)])*\)?|\s*(?:!=|==?|,)\s*|\S)+`, 'g');
 const IS_SELECTOR = /^!|=|\s(?:not)?in\s*\(/;
 
 /** Splits a search into words to find in the text, and a selector. `invalid` is a term that is no valid selector. */

@@ -58,7 +58,8 @@ func (r *managed[M, P]) planUpdate(ctx context.Context, s *session, change plann
 	r.savePrivateValue(ctx, response.Private, predecessorKey, change.prior, s.diagnostics)
 
 	replacingAttributes := takePrivate[[]string](ctx, response.Private, replacedByKey)
-	if r.replacedBy != nil {
+	// The apply must repeat the plan, although a name that was missing may exist by now.
+	if r.replacedBy != nil && !s.apply.hasStarted.Load() {
 		if name := r.replacedBy(ctx, s, change); name != "" {
 			response.RequiresReplace.Append(path.Root(name))
 			replacingAttributes = append(replacingAttributes, name)
@@ -149,7 +150,7 @@ func (r *managed[M, P]) withoutRespelling(ctx context.Context, s *session, chang
 	after := fields(change.planned)
 	// The apply plans each change again, and must get the same result. By then, a name may have passed to another resource.
 	isComparable := func(name string, to reference) bool {
-		return !to.canBeRenamed() && after[name].IsFullyKnown() && !after[name].Equal(before[name])
+		return to.hasLastingName() && after[name].IsFullyKnown() && !after[name].Equal(before[name])
 	}
 	// An ID that cannot be looked up counts as a change.
 	quiet := s.cluster.session(new(diag.Diagnostics))

@@ -42,7 +42,7 @@ func (r *managed[M, P]) check(ctx context.Context, s *session, change plannedCha
 		return
 	}
 	subject := r.describe(change)
-	isRebuild := r.rebuilds != nil && change.isUpdate() && r.rebuilds(s, change)
+	isRebuild := r.rebuilds != nil && change.isUpdate() && r.rebuilds(ctx, s, change)
 	destroysData := change.planned.IsNull() || change.isReplacement || isRebuild
 	if destroysData && isTrue(fields(change.prior)["deletion_protection"]) {
 		s.diagnostics.AddError(subject+" has deletion protection",

@@ -18,13 +18,17 @@ type reference struct {
 	keepsID bool
 }
 
-func (r reference) canBeRenamed() bool { return r.kind == "vm" || r.kind == "volume" }
+// hasLastingName is false if an apply can give the name to another resource while the referring one stays.
+func (r reference) hasLastingName() bool {
+	return r.kind != "vm" && r.kind != "volume" && r != toBootImage
+}
 
 var (
 	toVm            = reference{kind: "vm", keepsID: true}
 	toVolume        = reference{kind: "volume", keepsID: true}
 	toFloatingIP    = reference{kind: "floating_ip", keepsID: true}
 	toZone          = reference{kind: "dns_zone", keepsID: true}
+	toBootImage     = reference{kind: "image", keepsID: true}
 	toNetwork       = reference{kind: "network"}
 	toSecurityGroup = reference{kind: "security_group"}
 	toProject       = reference{kind: "project"}
@@ -33,7 +37,7 @@ var (
 // By kind and attribute, which may be a nested one. Every `project` is a reference too.
 var references = map[string]map[string]reference{
 	"vm": {
-		"image": {kind: "image", keepsID: true}, "cdroms": {kind: "image"}, "clone": toVm, "boot_volume": toVolume,
+		"image": toBootImage, "cdroms": {kind: "image"}, "clone": toVm, "boot_volume": toVolume,
 		"devices": {kind: "device_mapping"}, "placement_groups": {kind: "placement_group"},
 		"network": toNetwork, "security_groups": toSecurityGroup,
 	},

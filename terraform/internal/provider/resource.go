@@ -87,7 +87,7 @@ type kind[M any, P object[M]] struct {
 	// holdsData makes a replacement keep the resource unless its successor can be created.
 	holdsData bool
 	// rebuilds tells whether an update replaces the resource's data.
-	rebuilds func(*session, plannedChange) bool
+	rebuilds func(context.Context, *session, plannedChange) bool
 	// replacedBy returns an attribute whose change replaces the resource, if it takes a lookup to know that.
 	replacedBy func(context.Context, *session, plannedChange) string
 	// derived has, for a computed attribute, the attributes whose change gives it a new value.
@@ -278,6 +278,14 @@ func (r *managed[M, P]) Update(ctx context.Context, request resource.UpdateReque
 	} else if id := model.base().ID; id != nil {
 		// A step before the failure may have changed it.
 		response.State.Raw = withText(request.State.Raw, "id", *id)
+	}
+	if err != nil {
+		state := fields(response.State.Raw)
+		planned := fields(unknownAsNull(request.Plan.Raw))
+		for _, name := range s.appliedAttributes {
+			state[name] = planned[name]
+		}
+		response.State.Raw = tftypes.NewValue(request.State.Raw.Type(), state)
 	}
 }
 

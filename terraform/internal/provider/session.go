@@ -36,6 +36,8 @@ type session struct {
 	diagnostics *diag.Diagnostics
 	// The old model of an update was read from the API, and not applied from a configuration.
 	adopts bool
+	// Attributes that an update has applied, and that no refresh could tell if a later step fails.
+	appliedAttributes []string
 	// A creation that is being planned follows a deletion.
 	isReplacement bool
 }

@@ -46,5 +46,8 @@ func (r *managed[M, P]) checkSuccessor(ctx context.Context, s *session, prior tf
 	if !isRefusal(err) {
 		return nil
 	}
+	if api.IsNotFound(err) {
+		err = fmt.Errorf("%w\n\nIf this plan creates that only after the deletion, refer to its `id`.", err)
+	}
 	return fmt.Errorf("it is kept, because its replacement would fail: %w%s", err, checkHint)
 }

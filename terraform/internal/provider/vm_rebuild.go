@@ -14,20 +14,41 @@ import (
 var bootSources = []string{"image", "boot_volume", "clone", "clone_snapshot"}
 
 // replacesIfBootVolumeIs replaces a VM together with its boot volume. Terraform destroys that volume before it would update
-// the VM, and the volume cannot be deleted while the VM boots from it.
+// the VM, and the volume cannot be deleted while the VM boots from it. Data disks would be lost, so a VM with them is kept.
 func replacesIfBootVolumeIs(c *change) {
-	c.replace = !c.old.IsNull() && c.new.IsUnknown()
+	c.replace = !c.old.IsNull() && c.new.IsUnknown() && c.state["data_disks"].IsNull()
 }
 
 // plansRebuild tells whether an update gives up a root disk of the VM's own.
-func plansRebuild(s *session, change plannedChange) bool {
+func plansRebuild(ctx context.Context, s *session, change plannedChange) bool {
 	prior := fields(change.prior)
 	planned := fields(change.planned)
 	isPlanned := func(name string) bool { return !planned[name].IsNull() }
-	if s.adopts {
-		return !prior["image"].IsNull() && change.alters("image") && (isPlanned("image") || isPlanned("boot_volume"))
+	altered := slices.DeleteFunc(slices.Clone(bootSources), func(name string) bool { return !change.alters(name) })
+	project := textIn(prior, "project")
+	switch image, clone := textIn(planned, "image"), textIn(planned, "clone"); {
+	case len(altered) == 0 || !prior["boot_volume"].IsNull() || !slices.ContainsFunc(bootSources, isPlanned):
+		return false
+	case s.adopts && (prior["image"].IsNull() || !(isPlanned("image") || isPlanned("boot_volume"))):
+		return false
+	case image != "":
+		return !s.isImage(ctx, project, image, textIn(prior, "image_id"))
+	case clone != "" && !prior["clone"].IsNull() && len(altered) == 1 && altered[0] == "clone":
+		source, err := s.referencedVm(ctx, project, clone)
+		if api.IsNotFound(err) {
+			s.diagnostics.AddWarning("hearth_vm "+textIn(prior, "name")+" may get a new root disk",
+				"It keeps its disk if this plan renames its source to "+clone+".")
+			return false
+		}
+		return err != nil || source.ID != textIn(prior, "source_id")
 	}
-	return prior["boot_volume"].IsNull() && slices.ContainsFunc(bootSources, change.alters) && slices.ContainsFunc(bootSources, isPlanned)
+	return true
+}
+
+// isImage tells whether a name or ID selects the image with the given ID.
+func (s *session) isImage(ctx context.Context, project, reference, id string) bool {
+	found, err := s.findImage(ctx, project, reference)
+	return reference == id || (err == nil && found.ID == id)
 }
 
 // needsRebuild tells whether the boot source is another one. A source that has only been renamed is the same.
@@ -38,7 +59,7 @@ func (v *vm) needsRebuild(ctx context.Context, s *session, old *vm, current *api
 	}
 	switch {
 	case v.Image != nil:
-		return differs(v.Image, old.Image), nil
+		return differs(v.Image, old.Image) && !s.isImage(ctx, *v.Project, *v.Image, current.ImageID), nil
 	case v.BootVolume != nil && differs(v.BootVolume, old.BootVolume):
 		volume, err := s.referencedVolume(ctx, *v.Project, *v.BootVolume)
 		return err == nil && volume.Name != value(current.BootVolume), err

@@ -35,6 +35,11 @@ func (v *vm) update(ctx context.Context, s *session, old *vm) error {
 	}
 	// A rebuild comes first, so that its failure leaves the VM as it was.
 	step(isRebuild, func() (*api.Vm, error) { return v.rebuild(ctx, s, now.Name, patch) })
+	if isRebuild && err == nil {
+		s.appliedAttributes = []string{"clone", "clone_snapshot", "source_id"}
+	}
+	// A boot volume has its own resource, which says where it is.
+	movesRootDisk := v.BootVolume == nil && (differs(v.VolumeClass, old.VolumeClass) || differs(v.Pool, old.Pool))
 	isRunning := old.Running && !isRebuild
 	step(isRunning && !v.Running, func() (*api.Vm, error) { return s.StopVM(ctx, project, now.Name, api.VmStop{}) })
 	if err == nil && differs(v.SecurityGroups, old.SecurityGroups) {
@@ -42,10 +47,10 @@ func (v *vm) update(ctx context.Context, s *session, old *vm) error {
 		_, err = s.SetVMSecurityGroups(ctx, project, now.Name, api.VmSecurityGroups{Groups: orEmpty(v.SecurityGroups)})
 	}
 	// HA must be off before the root disk becomes local.
-	step(old.HA && !v.HA && differs(v.VolumeClass, old.VolumeClass), func() (*api.Vm, error) {
+	step(old.HA && !v.HA && movesRootDisk, func() (*api.Vm, error) {
 		return s.UpdateVM(ctx, project, now.Name, api.VmUpdate{HA: &v.HA})
 	})
-	step(differs(v.VolumeClass, old.VolumeClass) || differs(v.Pool, old.Pool), func() (*api.Vm, error) {
+	step(movesRootDisk, func() (*api.Vm, error) {
 		to := api.DiskMove{Class: v.VolumeClass}
 		if to.Class == nil {
 			to.Pool = cmp.Or(v.Pool, ptr("default"))

@@ -3,6 +3,7 @@ package provider
 import (
 	"cmp"
 	"context"
+	"fmt"
 
 	"github.com/hashicorp/terraform-plugin-framework/types"
 
@@ -138,8 +139,12 @@ func (v *volume) read(ctx context.Context, s *session) error {
 func (v *volume) update(ctx context.Context, s *session, old *volume) error {
 	if old.Source != nil && changed(v.Source, old.Source) != nil {
 		// The plan has taken this for a rename.
-		if _, err := s.referencedVolume(ctx, *v.Project, *v.Source); err != nil {
+		source, err := s.referencedVolume(ctx, *v.Project, *v.Source)
+		if err != nil {
 			return err
+		}
+		if source.ID != value(old.SourceID) {
+			return fmt.Errorf("its new source %q is another volume, so it must be replaced; plan again", *v.Source)
 		}
 	}
 	patch := api.VolumeUpdate{
@@ -184,7 +189,9 @@ func (v *volume) update(ctx context.Context, s *session, old *volume) error {
 }
 
 func (v *volume) delete(ctx context.Context, s *session) error {
-	if _, err := s.DeleteVolume(ctx, *v.Project, v.Name); err != nil {
+	if _, err := s.DeleteVolume(ctx, *v.Project, v.Name); api.Kind(err) == "failed_precondition" {
+		return fmt.Errorf("%w\n\nIf an attachment or a VM refers to it by name, refer to its `id`: Terraform then releases it first", err)
+	} else if err != nil {
 		return err
 	}
 	return s.awaitGone(ctx, func() (string, error) { return "deleting", v.read(ctx, s) })

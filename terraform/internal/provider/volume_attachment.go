@@ -10,7 +10,7 @@ import (
 
 var volumeAttachments = &kind[volumeAttachment, *volumeAttachment]{
 	name: "volume_attachment", description: "Attaches a volume to a VM.",
-	derived: map[string][]string{"id": {"volume"}, "vm_id": {"vm"}},
+	derived: map[string][]string{"id": {"volume"}, "vm_id": {"vm"}}, replacedBy: otherVolume,
 	attributes: attributes{
 		"project": projectAttribute,
 		"volume":  text(required, "Name or ID of the volume.", orID("id"), replacesUnlessNamed),
@@ -19,6 +19,19 @@ var volumeAttachments = &kind[volumeAttachment, *volumeAttachment]{
 
 		"stop_before_detach": boolean(optional, "Shut the VM down for the detach, and start it again afterwards."),
 	},
+}
+
+// otherVolume replaces an attachment that names another existing volume, so that the old one is detached before it is destroyed.
+func otherVolume(ctx context.Context, s *session, change plannedChange) string {
+	prior := fields(change.prior)
+	name := textIn(fields(change.planned), "volume")
+	if !change.alters("volume") || name == "" {
+		return ""
+	}
+	if found, err := s.referencedVolume(ctx, textIn(prior, "project"), name); err != nil || found.ID == textIn(prior, "id") {
+		return ""
+	}
+	return "volume"
 }
 
 // Its ID is the volume's.

@@ -70,7 +70,7 @@ fn percent(used: Option<f64>, size: Option<f64>) -> Option<f64> {
 }
 
 /// A node with all the fields that the API returns.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct NodeDetails {
     /// The basic fields.

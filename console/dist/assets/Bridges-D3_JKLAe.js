@@ -1,1 +1,0 @@
-export{t as BridgePage}from"./Bridges-jAr2OkiG.js";

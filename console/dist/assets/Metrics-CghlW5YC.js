@@ -1,0 +1,1 @@
+export{t as Metrics}from"./Metrics-D1DY5FCH.js";

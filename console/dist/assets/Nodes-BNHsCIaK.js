@@ -1,0 +1,1 @@
+export{r as Nodes}from"./Nodes-DesL3MPs.js";
