@@ -81,6 +81,8 @@ pub(crate) struct ImageCache {
     source: Arc<dyn ImageSource>,
     /// The downloads in progress, by digest.
     downloads: Mutex<BTreeMap<String, SharedDownload>>,
+    /// Held during a repair, because all repairs download into one directory.
+    repair_lock: tokio::sync::Mutex<()>,
 }
 
 impl ImageCache {
@@ -99,6 +101,7 @@ impl ImageCache {
             limit_bytes: limit_mib << 20,
             source,
             downloads: Mutex::default(),
+            repair_lock: tokio::sync::Mutex::default(),
         })
     }
 

@@ -4180,10 +4180,21 @@ pub mod transfer_frame {
         Query(super::ChunkQuery),
         #[prost(message, tag = "11")]
         Answer(super::ChunkAnswer),
-        /// downloads the image into the node's cache (agent feature "rebuild")
         #[prost(message, tag = "12")]
-        FetchImage(super::ImageRef),
+        PrepareRebuild(super::PrepareRebuild),
     }
+}
+/// Fails unless the node can create a VM's new root disk, and keep the old one in its trash (agent feature "rebuild").
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PrepareRebuild {
+    #[prost(string, tag = "1")]
+    pub vm_id: ::prost::alloc::string::String,
+    /// is downloaded and verified; absent for an empty disk or a clone
+    #[prost(message, optional, tag = "2")]
+    pub image: ::core::option::Option<ImageRef>,
+    /// the new disk is created in the VM's boot volume
+    #[prost(bool, tag = "3")]
+    pub boot_volume: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct TransferRequest {

@@ -18,8 +18,8 @@ const BLOCK_BYTES: u64 = 64 << 10;
 const OWNER_WRITE: u32 = 0o200;
 
 impl ImageCache {
-    /// At most one repair may run at a time.
     pub(crate) async fn repair(&self, sha256: &str, size_bytes: u64) -> Result<(), ImageError> {
+        let _repairing = self.repair_lock.lock().await;
         let directory = self.dir.join(DOWNLOAD_DIR);
         let download = Download {
             source: self.source.clone(),

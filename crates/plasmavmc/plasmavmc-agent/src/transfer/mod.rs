@@ -14,6 +14,7 @@ mod guard_tests;
 mod import;
 mod lease;
 mod lease_command;
+mod rebuild;
 mod replicate;
 mod staging;
 mod to_file;
@@ -145,10 +146,10 @@ pub(crate) async fn serve(node: &Node, channel: Channel, id: String) -> Result<(
                 Box::pin(report_replaced_disks(node, channel, &request)).await;
                 Ok(())
             }
-            Frame::FetchImage(image) => {
+            Frame::PrepareRebuild(request) => {
                 sender.send(Frame::Ready(Default::default())).await?;
                 tokio::select! {
-                    cached = Box::pin(crate::disks::cached_image(node, &image)) => Ok(cached.map(drop)?),
+                    prepared = Box::pin(rebuild::prepare(node, &request)) => prepared,
                     error = wait_until_closed(&mut inbound) => Err(error),
                 }
             }

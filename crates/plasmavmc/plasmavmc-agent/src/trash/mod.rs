@@ -31,7 +31,7 @@ use plasmavmc_client::trash::{EntryName, TrashReason};
 use plasmavmc_hypervisor::MachineId;
 use uuid::Uuid;
 
-pub(crate) use space::ensure_free_space;
+pub(crate) use space::{ensure_free_space, headroom_bytes, is_pool_full};
 pub(crate) use state::Trash;
 pub(crate) use sync::{start, sync};
 

@@ -85,14 +85,22 @@ fn available_and_total_bytes(path: &Path) -> (u64, u64) {
     hearth_disk::Space::of(path).map_or((u64::MAX, 0), |space| (space.free_bytes, space.total_bytes))
 }
 
+/// Returns the free space below which the trash on the file system of `path` is purged.
+pub(crate) fn headroom_bytes(path: &Path) -> u64 {
+    let (_, total) = available_and_total_bytes(path);
+    (total / HEADROOM_DIVISOR).clamp(MIN_HEADROOM_BYTES, MAX_HEADROOM_BYTES)
+}
+
+/// Whether the Ceph pool is so full that its trash is purged.
+pub(crate) async fn is_pool_full(ceph: &Ceph) -> Result<bool, HypervisorError> {
+    Ok(ceph.pool.fullness().await? >= MAX_POOL_FULLNESS)
+}
+
 /// Purges entries until the file system of `trash` has its headroom. Guests and other services need it,
 /// because they do not reserve space before they write.
 pub(super) fn keep_headroom(trash_dirs: &[PathBuf], trash: &Path, shares: &Shares) -> io::Result<()> {
-    let has_enough_space = || {
-        let (available, total) = available_and_total_bytes(trash);
-        let headroom_bytes = (total / HEADROOM_DIVISOR).clamp(MIN_HEADROOM_BYTES, MAX_HEADROOM_BYTES);
-        Ok(available >= headroom_bytes)
-    };
+    let headroom_bytes = headroom_bytes(trash);
+    let has_enough_space = || Ok(available_bytes(trash) >= headroom_bytes);
     purge_until(trash_dirs, trash, shares, &has_enough_space)?;
     Ok(())
 }
@@ -163,7 +171,7 @@ pub(super) async fn purge_one_if_pool_is_full(ceph: &Ceph, shares: &Shares) -> R
     if is_tombstone(&next) {
         return Ok(true);
     }
-    if ceph.pool.fullness().await? < MAX_POOL_FULLNESS {
+    if !is_pool_full(ceph).await? {
         return Ok(false);
     }
     tracing::warn!(entry = %next, "purging a trash entry early because the Ceph pool is nearly full");

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use plasmavmc_client::agent::{
     Assignment, DiskPlan, MigrateIn, Observed, Power, Rebuild, Rollback, SnapshotGoal, SnapshotPlan,
-    SnapshotSpec, SnapshotStatus, TransferRequest, VmState,
+    SnapshotSpec, SnapshotStatus, TransferRequest, TrashSource, VmState,
 };
 use plasmavmc_hypervisor::fake::FakeHost;
 use plasmavmc_hypervisor::kvm::volume_file;
@@ -211,6 +211,56 @@ async fn a_rebuild_retires_the_old_root_disk_once_and_forgets_it() {
     };
     let report = apply(&fixture, rebuilt).await.disks.unwrap();
     assert!(report.files.is_empty() && report.missing.is_empty(), "{report:?}");
+    fixture.stop_agent().await;
+}
+
+#[tokio::test]
+async fn snapshots_leave_with_a_rebuilt_root_disk_and_return_with_it() {
+    let (fixture, _) = with_root_disk().await;
+    apply(&fixture, with_snapshot(1, SnapshotGoal::Create, None)).await;
+    let status_with = async |generation, disks| {
+        let assignment = Assignment {
+            disks: Some(disks),
+            ..with_snapshot(generation, SnapshotGoal::Keep, None)
+        };
+        let report = apply(&fixture, assignment).await.snapshots.unwrap();
+        report.snapshots.first().map(|snapshot| snapshot.status())
+    };
+    let item = uuid::Uuid::now_v7().to_string();
+    let rebuild = DiskPlan {
+        rebuild: Some(Rebuild {
+            trash_item: item.clone(),
+            boot_volume: false,
+        }),
+        ..DiskPlan::default()
+    };
+    assert_eq!(status_with(2, rebuild).await, None);
+    assert_eq!(
+        status_with(3, DiskPlan::default()).await,
+        Some(SnapshotStatus::Failed)
+    );
+
+    let restore = DiskPlan {
+        restore: Some(TrashSource {
+            entry: format!("{item}.vm-1.replaced"),
+            replaced_item: uuid::Uuid::now_v7().to_string(),
+        }),
+        ..DiskPlan::default()
+    };
+    status_with(4, restore).await;
+    let is_ready = |observed: &Observed| snapshot_status(observed.clone()) == SnapshotStatus::Ready;
+    let has_snapshot = |observed: &Observed| {
+        observed
+            .snapshots
+            .iter()
+            .any(|report| !report.snapshots.is_empty())
+    };
+    apply(&fixture, with_snapshot(5, SnapshotGoal::Keep, None)).await;
+    fixture
+        .wait_for_state_with(VmState::Stopped, |observed| {
+            has_snapshot(observed) && is_ready(observed)
+        })
+        .await;
     fixture.stop_agent().await;
 }
 

@@ -68,9 +68,11 @@ impl VmTask {
         }
         self.node.fail_points.reach("agent.rebuild.retired").await;
 
-        // What this task knows of the old disk would make the new one look lost, damaged or already cloned.
+        // What this task knows of the old disk would make the new one look lost, damaged or already cloned,
+        // or as if it had the old snapshots.
         self.presence = DiskPresence::default();
         self.snapshots.forget_clone();
+        self.snapshots.recheck();
         self.node
             .integrity
             .set_damage(&CopyId::Root(assignment.vm_id.clone()), None);

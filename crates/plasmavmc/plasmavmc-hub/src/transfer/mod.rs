@@ -14,7 +14,9 @@ use std::time::Duration;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VolumeId};
 use plasmavmc_client::agent::transfer_frame::Kind as Frame;
-use plasmavmc_client::agent::{TransferFrame, TransferItem, TransferReady, TransferRequest, transfer_item};
+use plasmavmc_client::agent::{
+    PrepareRebuild, TransferFrame, TransferItem, TransferReady, TransferRequest, transfer_item,
+};
 use plasmavmc_core::admission::{Activity, Verdict, admit};
 use plasmavmc_store::records::{ImageReference, VmRecord, VolumeRecord};
 use tokio::time::timeout;
@@ -108,10 +110,18 @@ fn volume_request(volume: &VolumeRecord) -> TransferRequest {
 }
 
 impl Hub {
-    /// Makes a node download an image into its cache, and waits until it has.
-    pub async fn cache_image(&self, node: &Name, image: &ImageReference) -> Result<(), ApiError> {
-        let request = Frame::FetchImage(image_ref(image));
-        let (mut connection, _) = Connection::open(self, node, request).await?;
+    /// Waits until the VM's node has an intact copy of `image`, and the space for a new root disk.
+    pub async fn prepare_rebuild(
+        &self,
+        vm: &VmRecord,
+        image: Option<&ImageReference>,
+    ) -> Result<(), ApiError> {
+        let request = Frame::PrepareRebuild(PrepareRebuild {
+            vm_id: vm.id.to_string(),
+            image: image.map(image_ref),
+            boot_volume: vm.root_volume().is_some(),
+        });
+        let (mut connection, _) = Connection::open(self, &vm.placement.node, request).await?;
         match connection.receive().await? {
             Frame::Done(_) => Ok(()),
             _ => Err(connection.protocol_error("it sent a frame out of turn")),

@@ -49,6 +49,30 @@ pub async fn size(file: &Path) -> Result<Option<u64>, HypervisorError> {
     })
 }
 
+/// Returns the space that a volume needs for the data of `image`, which may be compressed or sparse.
+///
+/// # Errors
+/// Fails if the image is unusable.
+pub async fn measure(image: &Path, format: ImageFormat) -> Result<u64, HypervisorError> {
+    inspect(image, format).await?;
+    let options = [
+        "measure",
+        "--output=json",
+        "-f",
+        format.as_str(),
+        "-O",
+        "qcow2",
+        "--",
+    ];
+    let output = qemu_img(&args(&options, &[image]), COPY_TIMEOUT).await?;
+    let info: Value = serde_json::from_slice(&output).unwrap_or_default();
+    let required_bytes = info.get("required").and_then(Value::as_u64);
+    required_bytes.ok_or_else(|| HypervisorError::BadImage {
+        path: image.to_owned(),
+        reason: "qemu-img cannot measure it".to_owned(),
+    })
+}
+
 /// Creates the volume file unless it exists, either empty or as a copy of `image`.
 ///
 /// The file is written under a temporary name and then renamed, so a crash never leaves a partial volume at

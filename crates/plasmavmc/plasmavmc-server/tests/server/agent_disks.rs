@@ -158,7 +158,7 @@ pub(crate) async fn serve(hub: Channel, agent_state: Arc<Mutex<SimAgentState>>, 
             agent_state.lock().unwrap().disks.extend(keys.zip(staged));
             send(Frame::Done(true)).await.ok()?;
         }
-        Frame::FetchImage(_) => {
+        Frame::PrepareRebuild(_) => {
             send(Frame::Ready(TransferReady::default())).await.ok()?;
             let outcome = match agent_state.lock().unwrap().image_fetch_error.clone() {
                 Some(message) => Frame::Failed(TransferFailure {

@@ -8,10 +8,27 @@
 //! The node creates no disk while the record has a `Rebuild`, and retires none afterwards. So it can never
 //! retire the new disk, wherever it or the server crashes.
 
+use plasmavmc_client::snapshots::VmSnapshotState;
 use plasmavmc_core::{Desired, Phase, Volume};
 
-use crate::records::{ObservedRecord, VmRecord, VolumeRecord, vm_rewrite};
+use crate::records::{ObservedRecord, Snapshots, VmRecord, VolumeRecord, vm_rewrite};
 use crate::{Store, StoreError, Stored, WriteSet};
+
+const LOST_BY_REBUILD: &str = "its root disk was replaced by a rebuild; while that disk is in the trash, \
+                               `hearth project trash restore --overwrite` brings both back";
+
+impl Snapshots {
+    /// Marks the snapshots that go to the trash inside the old root disk. The VM keeps their entries, so their
+    /// layers in the data disks stay, and they become ready again if the old disk is restored.
+    pub fn mark_lost_by_rebuild(&mut self) {
+        for entry in &mut self.entries {
+            if entry.state == VmSnapshotState::Ready {
+                entry.state = VmSnapshotState::Lost;
+                entry.reason = Some(LOST_BY_REBUILD.to_owned());
+            }
+        }
+    }
+}
 
 impl VmRecord {
     /// Ends the rebuild in this record. A root volume that the VM owns stays, unless another volume replaces

@@ -208,6 +208,11 @@ impl Store {
             return Ok(Some(()));
         }
 
+        // Until a rebuild has retired the old disks, the report is about those.
+        if before.disks.rebuild.is_some() && before.desired != Desired::Deleted {
+            return Ok(Some(()));
+        }
+
         // Update the snapshots, and end the operations that waited for them.
         let mut write_set = WriteSet::default();
         let mut after = before.next_generation();
@@ -230,9 +235,7 @@ impl Store {
         }
 
         // A clone needs its source VM until its disks have been copied or the clone is being deleted.
-        // Until a rebuild has retired the old disks, the report is about those.
-        let has_cloned_disks = report.cloned && before.disks.rebuild.is_none();
-        let is_clone_finished = has_cloned_disks || before.desired == Desired::Deleted;
+        let is_clone_finished = report.cloned || before.desired == Desired::Deleted;
         if is_clone_finished && let Some(source) = after.snapshots.clone_source.take() {
             write_set = write_set.and(self.finish_clone_writes(project, source.vm, vm).await?);
         }

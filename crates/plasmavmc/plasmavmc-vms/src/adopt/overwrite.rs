@@ -14,10 +14,10 @@ use plasmavmc_client::trash::TrashReason;
 use plasmavmc_client::types::{Adoption, OrphanKind};
 use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{Holder, OperationKind, StorageClass};
-use plasmavmc_store::Stored;
 use plasmavmc_store::records::{SnapshotEntry, VmRecord, vm_rewrite};
 use plasmavmc_store::time::{created_at_ms, now_ms};
 use plasmavmc_store::trash::{TrashItemState, TrashRecord};
+use plasmavmc_store::vm::VmView;
 use plasmavmc_store::volume::VolumeWrite;
 use serde_json::json;
 use uuid::Uuid;
@@ -87,15 +87,19 @@ pub(crate) async fn plan_overwrite(
 /// Fails if overwriting the VM's disks with those of `item` would lose one of its snapshots.
 ///
 /// Snapshots are stored inside the disks, so a snapshot survives only if the item's disks contain it too. An
-/// item's disk files contain the snapshots that are older than the item, unless a failover lies between. Its
-/// RBD images may contain no snapshots at all.
+/// item's disk files contain the snapshots that are older than the item, unless a failover or a rebuild
+/// lies between. Its RBD images may contain no snapshots at all.
 fn check_snapshots_survive(item: &TrashRecord, vm: &VmRecord) -> Result<(), ApiError> {
     let boot_volume_id = vm.boot_volume().map(|volume| volume.id);
     let swaps_vm_files = item.vm.as_ref().is_some_and(|old| old.id == vm.id);
-    for snapshot in &vm.snapshots.entries {
+    let is_lost = |snapshot: &SnapshotEntry| snapshot.state == VmSnapshotState::Lost;
+    // The present disks do not contain a lost snapshot. The item's disks may bring it back.
+    for snapshot in vm.snapshots.entries.iter().filter(|snapshot| !is_lost(snapshot)) {
+        let mut item_snapshots = item.vm.iter().flat_map(|old| &old.snapshots.entries);
+        let was_lost = item_snapshots.any(|old| old.id == snapshot.id && is_lost(old));
         // Both IDs are time-ordered.
         let is_newer_than_item = snapshot.id > item.id;
-        let is_missing_from_item = is_newer_than_item || is_across_failover(item, vm, snapshot);
+        let is_missing_from_item = is_newer_than_item || was_lost || is_across_failover(item, vm, snapshot);
         let is_lost_with_vm_files = swaps_vm_files && is_missing_from_item;
         let is_lost_with_volume = item.volumes.iter().any(|record| {
             let is_in_snapshot = Some(record.id) == boot_volume_id || snapshot.volumes.contains(&record.id);
@@ -151,6 +155,15 @@ impl AdoptionPlan<'_> {
             vm.disks.restore = Some(trash_source(item, old.id.as_uuid(), replaced_item_id));
             // The disk from before a rebuild can be read only together with its own image.
             if vm.image != old.image {
+                // So can the present disk. An item that the node's report creates would have the VM's record
+                // of that time, with the other image.
+                let no_root_volume = None;
+                if vm.boot_volume().is_none()
+                    && let Some(replaced) =
+                        TrashRecord::for_rebuilt_vm(replaced_item_id, &before, no_root_volume)
+                {
+                    self.change.writes.push(replaced.put()?);
+                }
                 vm.image.clone_from(&old.image);
                 self.change.writes.extend(vm.restart_replication()?);
             }
@@ -227,14 +240,14 @@ impl AdoptionPlan<'_> {
 
         for (before, vm) in vms.values() {
             check_snapshots_survive(item, vm)?;
-            self.add(vm_rewrite(before, vm)?);
+            self.add(vm_rewrite(&before.record, vm)?);
         }
         main_resource.ok_or_else(empty_item_error)
     }
 
-    /// Checks that a VM's disks may be overwritten. Returns its stored record and the record of its next
+    /// Checks that a VM's disks may be overwritten. Returns the stored VM and the record of its next
     /// generation.
-    async fn overwritable_vm(&self, id: VmId) -> Result<(Stored<VmRecord>, VmRecord), ApiError> {
+    async fn overwritable_vm(&self, id: VmId) -> Result<(VmView, VmRecord), ApiError> {
         let Some(view) = self.store.vm(self.project_id, id).await? else {
             return Err(precondition_error(
                 "the VM no longer exists".to_owned(),
@@ -254,7 +267,7 @@ impl AdoptionPlan<'_> {
             ));
         }
         let next = vm.next_generation();
-        Ok((view.record, next))
+        Ok((view, next))
     }
 }
 

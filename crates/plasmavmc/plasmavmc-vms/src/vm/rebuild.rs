@@ -57,6 +57,7 @@ pub async fn plan(
     validate::changed_record(cx.app, &vm)?;
     let placement = constraints::plan(cx, view, &vm).await?;
     vm.snapshots.clone_source = source.clone_of;
+    vm.snapshots.mark_lost_by_rebuild();
     let mut vm = with_power_state(view, &vm, request.start);
     let nic_writes = nic::apply_pending(cx.scope, &mut vm).await?;
     let (mut vm, charges) = update::check_and_charge(cx.app, cx.scope, view, vm).await?;
@@ -90,7 +91,8 @@ pub async fn plan(
     })
 }
 
-/// Brings the contents of the new root disk to the VM's node. The VM is not changed, and keeps running.
+/// Brings the contents of the new root disk to the VM's node, which checks that it can create the disk. The VM
+/// is not changed, and keeps running.
 #[hearth_service::boxed]
 pub(crate) async fn prepare(
     job: &Job,
@@ -99,12 +101,15 @@ pub(crate) async fn prepare(
     request: &VmRebuild,
 ) -> Result<(), ApiError> {
     disk_move::move_to_vm_node(job, cx, ids).await?;
-    if let Some(name) = &request.image {
-        let image = ImageReference::from(&usable_disk(cx.scope, name).await?.value);
-        let node = job.vm().await?.record.value.placement.node;
-        job.step("fetching the image", Some(format!("to node {node}")))
-            .await?;
-        cx.app.hub().cache_image(&node, &image).await?;
+    if request.boot_volume.is_none() {
+        let image = match &request.image {
+            Some(name) => Some(ImageReference::from(&usable_disk(cx.scope, name).await?.value)),
+            None => None,
+        };
+        let vm = job.vm().await?.record.value;
+        let detail = format!("on node {}", vm.placement.node);
+        job.step("preparing the new disk", Some(detail)).await?;
+        cx.app.hub().prepare_rebuild(&vm, image.as_ref()).await?;
     }
     job.store().fail_points().reach("rebuild.prepared").await;
     Ok(())
@@ -146,9 +151,15 @@ async fn check_rebuildable(cx: &Context<'_>, view: &VmView) -> Result<WriteSet, 
     let store = cx.scope.store;
     cx.scope.require(&REBUILDS).await?;
     settings::check_unprotected(vm)?;
-    if let Some(snapshot) = vm.snapshots.entries.first() {
-        let message = format!("VM `{}` would lose its snapshot `{}`", vm.name, snapshot.name);
-        return Err(precondition(message).hint("delete its snapshots first"));
+    // A boot volume that the VM does not own is detached, and its next VM would delete the snapshots in it.
+    if let Some(volume) = vm.boot_volume().filter(|volume| !volume.is_root_disk)
+        && let Some(snapshot) = vm.snapshots.entries.first()
+    {
+        let message = format!(
+            "the boot volume `{}` cannot be detached, because it is part of the snapshot `{}`",
+            volume.name, snapshot.name
+        );
+        return Err(precondition(message).hint("delete the VM's snapshots first"));
     }
     let name = &vm.placement.node;
     let Some(node) = store.node(name).await?.filter(|node| node.alive) else {

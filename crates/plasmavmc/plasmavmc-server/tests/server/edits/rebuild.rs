@@ -1,6 +1,10 @@
 //! Rebuilds: what they keep, what refuses them, and what a failure or a crash leaves.
 
-use plasmavmc_client::agent::VmState;
+use hearth_service::fail_points::FailPoints;
+use plasmavmc_client::agent::{TrashEntry, TrashReport, VmState};
+use plasmavmc_core::StorageClass;
+use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::{Store, keys};
 use serde_json::{Value, json};
 
 use super::{crash_at, finalize, get, guest, play, spec, start, wait_for};
@@ -68,13 +72,6 @@ async fn a_refused_failed_or_cancelled_rebuild_leaves_the_vm_as_it_was() {
         412 POST vms/web/rebuild {"image": "next"} => deletion protection
         202 PATCH vms/web {"settings": {"deletion_protection": false}}"#;
     play(&rest, script).await;
-    rest.run(r#"202 POST vms/web/snapshots {"name": "old"}"#).await;
-    play(
-        &rest,
-        r#"412 POST vms/web/rebuild {"image": "next"} => would lose its snapshot `old`"#,
-    )
-    .await;
-    rest.run("202 DELETE vms/web/snapshots/old").await;
     let before = get(&rest, "vms/web").await;
 
     rest.nodes[0].state.lock().unwrap().image_fetch_error = Some("the disk is full".to_owned());
@@ -82,6 +79,14 @@ async fn a_refused_failed_or_cancelled_rebuild_leaves_the_vm_as_it_was() {
     wait_for(&rest, &failed, "/state", json!("failed")).await;
     let error = get(&rest, &failed).await["error"].to_string();
     assert!(error.contains("the disk is full"), "{error}");
+    assert_untouched(&rest, &before).await;
+
+    // The node is also asked about an empty disk.
+    let empty = rest
+        .send(r#"202 POST vms/web/rebuild {"disk_bytes": 1048576}"#)
+        .await
+        .unwrap();
+    wait_for(&rest, &operation_path(&empty), "/state", json!("failed")).await;
     assert_untouched(&rest, &before).await;
 
     rest.nodes[0].state.lock().unwrap().image_fetch_error = None;
@@ -179,6 +184,13 @@ async fn the_root_disk_changes_between_a_file_an_own_volume_and_a_boot_volume() 
     assert_eq!(vm["boot_volume"], "system");
     assert_eq!(spec(&rest, "web").volumes.len(), 1);
     assert_eq!(get(&rest, "quota").await["disk_bytes_used"], 0);
+    rest.run(r#"202 POST vms/web/snapshots {"name": "old"}"#).await;
+    play(
+        &rest,
+        r#"412 POST vms/web/rebuild {"image": "next"} => `system` cannot be detached"#,
+    )
+    .await;
+    rest.run("202 DELETE vms/web/snapshots/old").await;
     play(&rest, r#"202 POST vms/web/rebuild {"disk_bytes": 8388608}"#).await;
     let empty = spec(&rest, "web");
     assert!(empty.boot_volume.is_none() && empty.image.is_none());
@@ -208,4 +220,86 @@ async fn the_root_disk_changes_between_a_file_an_own_volume_and_a_boot_volume() 
         rest.send("202 DELETE vms/template").await.ok()
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshots_go_to_the_trash_with_the_old_disk() {
+    let rest = start().await;
+    create_web(&rest).await;
+    rest.run(r#"202 POST vms/web/snapshots {"name": "old"}"#).await;
+
+    // While the old guest shuts down, its node still reports the snapshot as ready.
+    rest.nodes[0].state.lock().unwrap().hung_shutdown = Some(VmState::Stopping);
+    rest.send(REBUILD).await.unwrap();
+    wait_for(&rest, "vms/web", "/state", json!("stopping")).await;
+    assert_eq!(get(&rest, "trash").await["items"][0]["snapshots"], json!(["old"]));
+    let snapshot = get(&rest, "vms/web/snapshots/old").await;
+    assert_eq!(snapshot["state"], "lost");
+    assert!(
+        snapshot.to_string().contains("replaced by a rebuild"),
+        "{snapshot}"
+    );
+}
+
+/// Reports the VM's root disk as the only entry in its node's trash, and restores it from there.
+async fn swap_root_disk(rest: &RestFixture, store: &Store, item: &str) {
+    let assignment = guest(rest, "web").assignment;
+    let report = TrashReport {
+        entries: vec![TrashEntry {
+            name: format!("{item}.{}.replaced", assignment.vm_id),
+            used_bytes: 0,
+        }],
+        ..TrashReport::default()
+    };
+    let node = "node0".parse().unwrap();
+    let retention_ms = 3_600_000;
+    store
+        .sync_trash(&node, StorageClass::Local, &report, retention_ms)
+        .await
+        .unwrap();
+    wait_until("the disks are swapped", async || {
+        let restore = format!(r#"200 POST trash/{item}/restore {{"overwrite": true}}"#);
+        rest.send(&restore).await.ok()
+    })
+    .await;
+    wait_until("the node has the order", async || {
+        let restore = guest(rest, "web").assignment.disks?.restore?;
+        restore.entry.starts_with(item).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_root_disk_comes_back_from_the_trash_with_its_own_image() {
+    let rest = start().await;
+    let store = Store::new(
+        rest.cluster.store.clone(),
+        FailPoints::in_process(),
+        rest.cluster.tasks.clone(),
+    );
+    create_web(&rest).await;
+    rest.run(REBUILD).await;
+    // The simulated node loses a snapshot of this name. Such a snapshot is no obstacle.
+    rest.run(r#"202 POST vms/web/snapshots {"name": "lost"}"#).await;
+    wait_for(&rest, "vms/web/snapshots/lost", "/state", json!("lost")).await;
+    rest.run("202 POST vms/web/stop {}").await;
+
+    // The simulated node does not report its files.
+    let mut vm = store
+        .list_all::<VmRecord>(keys::VMS)
+        .await
+        .unwrap()
+        .remove(0)
+        .value;
+    vm.disks.files = Some(["root".to_owned()].into());
+    let key = keys::vm(vm.project_id, vm.id);
+    rest.cluster.store.put(key, json!(vm).to_string()).await.unwrap();
+
+    let old_item = get(&rest, "trash").await["items"][0]["id"].clone();
+    swap_root_disk(&rest, &store, old_item.as_str().unwrap()).await;
+    assert_eq!(get(&rest, "vms/web").await["image"], "tiny");
+
+    let restore = guest(&rest, "web").assignment.disks.unwrap().restore.unwrap();
+    swap_root_disk(&rest, &store, &restore.replaced_item).await;
+    assert_eq!(get(&rest, "vms/web").await["image"], "next");
 }
