@@ -9,7 +9,7 @@ export interface Requirement {
 
 const KEY = String.raw`[\w./-]{1,63}`;
 const QUOTED = String.raw`"(?:[^"\\]|\\.)*"`;
-const SET_VALUE = String.raw`${QUOTED}|[^\s,)"](?:[^,)]*[^\s,)])?`;
+const SET_VALUE = String.raw`${QUOTED}|[^\s,)"][^\s,)]*`;
 const REQUIREMENT = new RegExp(
   String.raw`\s*(?:!\s*(?<absent>${KEY})|(?<key>${KEY})` +
     String.raw`(?:\s*(?<operator>!=|==|=(?!=))\s*(?<value>${QUOTED}|[^\s,"][^,]*)?` +
@@ -17,6 +17,8 @@ const REQUIREMENT = new RegExp(
     String.raw`\s*(?<end>,|$)`,
   'y',
 );
+/** Read as one value, `env!=prod tier!=db` would select nearly everything. */
+const MISSING_COMMA = /^(?!").*[=!(]/;
 
 const unquote = (value: string) => (value.startsWith('"') ? value.slice(1, -1).replace(/\\(.)/g, '$1') : value.trim());
 
@@ -28,7 +30,7 @@ export function parseSelector(text: string): Requirement[] | undefined {
     const groups = pattern.exec(text)?.groups;
     if (!groups) return undefined;
     const { absent, key, operator, value, setOperator, set, end } = groups;
-    if (operator === '!=' && value === undefined) return undefined;
+    if (operator === '!=' && (value === undefined || MISSING_COMMA.test(value))) return undefined;
     const values = operator ? [value ?? ''] : set?.match(new RegExp(SET_VALUE, 'g'));
     requirements.push({
       key: (absent ?? key ?? '').toLowerCase(),

@@ -10,8 +10,8 @@ const MAX_SELECTOR_BYTES: usize = 8192;
 
 /// Requirements that must all match. The default selector has none, and matches everything.
 ///
-/// A value that contains a comma or a parenthesis, or has a space at either end, is written in double quotes.
-/// Inside them, a backslash escapes the next character.
+/// A value can be written in double quotes, inside which a backslash escapes the next character. It needs them
+/// wherever it could be read as several values or conditions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LabelSelector(Vec<Requirement>);
 
@@ -29,7 +29,7 @@ pub struct Requirement {
 /// An error parsing a [`LabelSelector`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SelectorError {
-    #[error("the selector or one of its conditions is empty; omit the selector to select everything")]
+    #[error("a condition is empty; remove the extra comma, or omit the selector to select everything")]
     Empty,
     #[error("the selector is longer than {MAX_SELECTOR_BYTES} bytes")]
     TooLong,
@@ -40,6 +40,11 @@ pub enum SelectorError {
     /// `env!=$UNSET`, with an unset shell variable, would select nearly everything.
     #[error("the condition `{0:.80}` needs a value; write \"\" for an empty one")]
     MissingValue(String),
+    /// Read as one value, `env!=prod tier!=db` would select nearly everything.
+    #[error(
+        "`{0:.80}` looks like several conditions or values; separate them with commas, or quote the value"
+    )]
+    MissingComma(String),
     #[error(transparent)]
     Label(#[from] LabelError),
 }
@@ -126,9 +131,9 @@ impl<'a> Parser<'a> {
         let (values, is_negated) = if is_absent {
             (None, true)
         } else if self.accept("!=") {
-            (Some(vec![self.required_value(",")?]), true)
+            (Some(vec![self.required_value(",", "=!(")?]), true)
         } else if self.accept("==") || self.accept("=") {
-            (Some(vec![self.value(",")?.unwrap_or_default()]), false)
+            (Some(vec![self.value(",", "")?.unwrap_or_default()]), false)
         } else if self.accept("notin") {
             (Some(self.set()?), true)
         } else if self.accept("in") {
@@ -145,25 +150,29 @@ impl<'a> Parser<'a> {
 
     fn set(&mut self) -> Result<Vec<String>, SelectorError> {
         self.expect("(")?;
-        let mut values = vec![self.required_value(",)")?];
+        let mut values = vec![self.required_value(",)", " ")?];
         while self.accept(",") {
-            values.push(self.required_value(",)")?);
+            values.push(self.required_value(",)", " ")?);
         }
         self.expect(")")?;
         Ok(values)
     }
 
-    fn required_value(&mut self, delimiters: &str) -> Result<String, SelectorError> {
-        let value = self.value(delimiters)?;
+    fn required_value(&mut self, delimiters: &str, needs_quotes: &str) -> Result<String, SelectorError> {
+        let value = self.value(delimiters, needs_quotes)?;
         value.ok_or_else(|| SelectorError::MissingValue(self.start.to_owned()))
     }
 
     /// Reads a quoted value, or the text up to one of `delimiters`. Returns `None` if that text is empty.
-    fn value(&mut self, delimiters: &str) -> Result<Option<String>, SelectorError> {
+    /// Only a quoted value may contain one of the characters in `needs_quotes`.
+    fn value(&mut self, delimiters: &str, needs_quotes: &str) -> Result<Option<String>, SelectorError> {
         let value = if self.accept("\"") {
             Some(self.quoted_value()?)
         } else {
             let text = self.take_until(|c| delimiters.contains(c)).trim_end();
+            if text.contains(|c| needs_quotes.contains(c)) {
+                return Err(SelectorError::MissingComma(self.start.to_owned()));
+            }
             (!text.is_empty()).then(|| text.to_owned())
         };
         if let Some(value) = &value {
@@ -240,7 +249,7 @@ impl fmt::Display for Requirement {
 }
 
 fn quote_if_needed(value: &str) -> String {
-    let is_plain = !value.is_empty() && value.trim() == value && !value.contains([',', '(', ')', '"', '=']);
+    let is_plain = !value.is_empty() && !value.contains(|c: char| c.is_whitespace() || ",()\"=!".contains(c));
     if is_plain {
         return value.to_owned();
     }
