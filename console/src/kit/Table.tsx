@@ -19,6 +19,8 @@ export interface Column<T> {
   labels?: (row: T) => Record<string, string>;
   /** The value is not searched, and sorts the largest first. */
   isMeasurement?: boolean;
+  /** Only for the search and its filter, where the table has no room. */
+  hidden?: boolean;
   /** Hidden on a phone. */
   secondary?: boolean;
   align?: 'right';
@@ -173,6 +175,7 @@ function LoadedTable<T>({ rows, searchable = true, toolbar, empty, ...props }: T
           <Grid
             {...props}
             rows={shown}
+            columns={columns.filter(({ hidden }) => !hidden)}
             {...{ order, selection, setSelection }}
             setOrder={(sort) => setView({ sort })}
             allSelected={selected.length === shown.length}

@@ -89,18 +89,24 @@ export function Nodes() {
           { header: 'Status', filter: true, value: statusOf, cell: (node) => <StateBadge state={statusOf(node)} /> },
           { header: 'VMs', align: 'right', value: (node) => node.vms },
           ...Object.values(USAGE_COLUMNS),
-          { header: 'CPU allocated', secondary: true, cell: (node) => <CpuMeter node={node} /> },
           {
-            header: 'Memory allocated',
+            header: 'Allocated',
             secondary: true,
-            cell: (node) => <BytesMeter label="Memory" used={node.memory_bytes_claimed} total={memoryCapacity(node)} />,
+            cell: (node) => (
+              <div className="nowrap">
+                {node.vcpus_claimed} of {vcpuCapacity(node)} vCPUs
+                <br />
+                {formatBytes(node.memory_bytes_claimed)} of {formatBytes(memoryCapacity(node))}
+              </div>
+            ),
           },
           {
             header: 'Storage',
+            width: '16em',
             secondary: true,
             cell: (node) => <StorageMeter node={node} />,
           },
-          LABELS_COLUMN,
+          { ...LABELS_COLUMN, hidden: true },
         ]}
         rowActions={(node) => nodeActions(node, isStandalone)}
       />

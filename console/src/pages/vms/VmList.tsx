@@ -1,7 +1,7 @@
 import { useQuery } from '@tanstack/react-query';
 import { Plus, Server, Upload } from 'lucide-react';
 import { allVmsQuery, whoamiQuery } from '../../api/queries';
-import { Button, LABELS_COLUMN, Link, LinkButton, None, Page, Table, Time, useProject, type Column } from '../../kit';
+import { Button, LABELS_COLUMN, Link, LinkButton, None, Page, Table, useProject, type Column } from '../../kit';
 import { formatBytes } from '../../lib/format';
 import { openForm, USAGE_COLUMNS } from '../shared';
 import { bulkActions } from './bulkActions';
@@ -23,6 +23,15 @@ function Addresses({ vm }: { vm: Vm }) {
   );
 }
 
+const withSize = (column: Column<Vm>, size: (vm: Vm) => string | number): Column<Vm> => ({
+  ...column,
+  cell: (vm) => (
+    <span className="nowrap">
+      {column.cell?.(vm) || <None />} <span className="muted">of {size(vm)}</span>
+    </span>
+  ),
+});
+
 const COLUMNS: Column<Vm>[] = [
   { header: 'Name', width: '15%', value: (vm) => vm.name, cell: (vm) => <Link to={vmPage(vm)}>{vm.name}</Link> },
   { header: 'State', filter: true, value: stateName, cell: (vm) => <VmState vm={vm} /> },
@@ -32,20 +41,15 @@ const COLUMNS: Column<Vm>[] = [
     value: (vm) => addressesOf(vm).join(' '),
     cell: (vm) => <Addresses vm={vm} />,
   },
-  {
-    header: 'Size',
-    secondary: true,
-    align: 'right',
-    isMeasurement: true,
-    value: (vm) => vm.memory_bytes,
-    cell: (vm) => <span className="nowrap">{`${vm.vcpus} vCPU, ${formatBytes(vm.memory_bytes)}`}</span>,
-  },
-  ...Object.values(USAGE_COLUMNS),
-  { header: 'Image', secondary: true, filter: true, value: (vm) => vm.image },
+  withSize(USAGE_COLUMNS.cpu, (vm) => vm.vcpus),
+  withSize(USAGE_COLUMNS.memory, (vm) => formatBytes(vm.memory_bytes)),
+  USAGE_COLUMNS.disk,
+  USAGE_COLUMNS.network,
+  { header: 'Image', hidden: true, filter: true, value: (vm) => vm.image },
   { header: 'Node', secondary: true, filter: true, value: (vm) => vm.node },
-  LABELS_COLUMN,
-  { header: 'Created', secondary: true, value: (vm) => vm.created_at, cell: (vm) => <Time value={vm.created_at} /> },
 ];
+
+const PROJECT_COLUMNS = [...COLUMNS, LABELS_COLUMN];
 
 export function VmList() {
   const project = useProject();
@@ -67,7 +71,7 @@ export function VmList() {
       <Table
         label="VMs"
         query={useLiveVms(project)}
-        columns={COLUMNS}
+        columns={PROJECT_COLUMNS}
         rowKey={(vm) => vm.name}
         rowActions={(vm) => Object.values(actionsOf(vm)).flat()}
         bulkActions={bulkActions}
@@ -81,10 +85,10 @@ export function VmList() {
   );
 }
 
-const WITH_PROJECT = COLUMNS.toSpliced(1, 0, { header: 'Project', filter: true, value: (vm) => vm.project }).slice(
-  0,
-  -1,
-);
+const ALL_COLUMNS = [
+  ...COLUMNS.toSpliced(1, 0, { header: 'Project', filter: true, value: (vm) => vm.project }),
+  { ...LABELS_COLUMN, hidden: true },
+];
 
 export function AllVms() {
   const actionsOf = useVmActions();
@@ -94,7 +98,7 @@ export function AllVms() {
       <Table
         label="VMs"
         query={query}
-        columns={WITH_PROJECT}
+        columns={ALL_COLUMNS}
         rowKey={(vm) => `${vm.project}/${vm.name}`}
         rowActions={(vm) =>
           Object.values(actionsOf(vm))

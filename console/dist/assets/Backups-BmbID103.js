@@ -1,0 +1,1 @@
+export{t as Backups}from"./Backups-BoqC2_WK.js";

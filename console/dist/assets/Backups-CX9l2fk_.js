@@ -1,1 +1,0 @@
-export{t as Backups}from"./Backups-DMDUD7gn.js";

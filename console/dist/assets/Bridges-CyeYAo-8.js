@@ -1,1 +1,0 @@
-export{t as BridgePage}from"./Bridges-D6aOkjCH.js";

@@ -1,1 +1,0 @@
-export{t as Metrics}from"./Metrics-D1DY5FCH.js";

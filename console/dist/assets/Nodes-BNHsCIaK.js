@@ -1,1 +1,0 @@
-export{r as Nodes}from"./Nodes-DesL3MPs.js";
