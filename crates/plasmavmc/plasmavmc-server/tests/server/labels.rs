@@ -169,3 +169,9 @@ async fn a_volume_keeps_its_labels_in_a_clone_and_in_the_trash() {
     restored.await;
     assert_eq!(rest.run("200 GET volumes/data").await["labels"]["env"], "test");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_event_stream_refuses_a_selector_that_it_would_ignore() {
+    let rest = RestFixture::start().await;
+    rest.run("400 GET events?label_selector=env=prod").await;
+}

@@ -67,13 +67,17 @@ impl Fields {
         self.0.contains_key(name)
     }
 
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        self.0.keys().map(String::as_str)
+    }
+
     /// Fails unless the items have the field `name`, which the query parameter `parameter` has named.
     pub(super) fn check_name(&self, parameter: &str, name: &str) -> Result<(), ApiError> {
         if self.contains(name) {
             return Ok(());
         }
         let message = format!("invalid `{parameter}`: the items of this list have no field `{name:.80}`");
-        let names: Vec<&str> = self.0.keys().map(String::as_str).collect();
+        let names: Vec<&str> = self.names().collect();
         Err(ApiError::new(ErrorKind::InvalidArgument, message)
             .hint(format!("use one of {}", names.join(", "))))
     }

@@ -60,7 +60,9 @@ pub(crate) fn plan(document: &mut Value, path: &str) -> Option<ListPlan> {
 
     let items = find_items(document, &response, !token_fields.is_empty());
     let is_named_list = operation["operationId"].as_str()?.starts_with("list_");
-    if items.is_none() && !is_named_list {
+    // An event stream has no options, but must refuse a filter as a list does.
+    let is_event_stream = operation["responses"]["200"]["content"]["text/event-stream"].is_object();
+    if items.is_none() && !is_named_list && !is_event_stream {
         return None;
     }
     // A handler that declares a selector derives its items from the resources that it selects. Such a list

@@ -15,7 +15,7 @@ const MAX_NAME_CHARS: usize = 64;
 const MAX_WARNED_NAMES: usize = 8;
 
 /// What other APIs call their filters and their order, in the form that [`simplify`] returns.
-const LABEL_NAMES: [&str; 3] = ["l", "tag", "tags"];
+const LABEL_NAMES: [&str; 4] = ["l", "tag", "tags", "labels"];
 const LABEL_PARTS: [&str; 2] = ["label", "selector"];
 const FIELD_NAMES: [&str; 6] = ["q", "query", "search", "where", "match", "status"];
 const FIELD_PARTS: [&str; 1] = ["filter"];
@@ -52,31 +52,41 @@ fn meant_parameter<'a>(plan: &'a ListPlan, name: &str, value: &str) -> Option<&'
     if plan.fields.contains(name) {
         return Some("field_selector");
     }
+    let first_word = name.split(['_', '-', '.', '[']).next().unwrap_or_default();
     let name = simplify(name);
     let known = plan.parameters.iter().map(String::as_str).chain(OPTIONS);
-    let near_misses = known.filter_map(|known| {
-        let simplified = simplify(known);
-        let distance = strsim::osa_distance(&name, &simplified);
-        // One mistake is allowed for every four letters.
-        (distance <= simplified.len() / 4).then_some((distance, known))
-    });
+    let near_misses = known.filter_map(|known| Some((typo_count(&name, known)?, known)));
     if let Some((_, nearest)) = near_misses.min() {
         return Some(nearest);
     }
 
-    let is_one_of = |names: &[&str]| names.contains(&name.as_str());
-    let has_part = |parts: &[&str]| parts.iter().any(|part| name.contains(part));
+    let resembles = |word: &str| typo_count(&name, word).is_some();
+    let is_one_of = |names: &[&str]| names.iter().copied().any(resembles);
+    let has_part = |parts: &[&str]| parts.iter().any(|part| name.contains(part) || resembles(part));
+    // Other APIs append an operator to the field, as in `name_prefix` or `state[in]`.
+    let is_about_field = plan
+        .fields
+        .names()
+        .any(|field| resembles(field) || first_word == field);
     // Base64 also ends in `=`.
     let has_condition = value.trim_end_matches('=').contains('=');
     if is_one_of(&SORT_NAMES) {
         Some("sort")
-    } else if is_one_of(&FIELD_NAMES) || has_part(&FIELD_PARTS) || plan.fields.contains(&name) {
+    } else if is_one_of(&FIELD_NAMES) || has_part(&FIELD_PARTS) || is_about_field {
         Some("field_selector")
     } else if is_one_of(&LABEL_NAMES) || has_part(&LABEL_PARTS) || has_condition {
         Some("label_selector")
     } else {
         None
     }
+}
+
+/// Returns the number of mistakes by which `simplified` differs from `word`, unless that is more than one for
+/// every four letters.
+fn typo_count(simplified: &str, word: &str) -> Option<usize> {
+    let word = simplify(word);
+    let distance = strsim::osa_distance(simplified, &word);
+    (distance <= word.len() / 4).then_some(distance)
 }
 
 /// Makes `labelSelector`, `label-selector` and `label_selector` equal.
