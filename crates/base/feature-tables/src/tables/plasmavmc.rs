@@ -80,6 +80,13 @@ pub(super) const TABLE: &[Feature] = &[
         ],
     },
     Feature {
+        id: "queued-ids",
+        level: FeatureLevel::PREVIOUS,
+        summary: "IDs in place of names in requests that are queued",
+        note: "While a server of the previous release leads, such a request uses the resource that has the name.",
+        stored: &["hearth-api::NamedIds", "plasmavmc-vms::QueuedRequest.named_ids"],
+    },
+    Feature {
         id: "node-removals",
         level: FeatureLevel::PREVIOUS,
         summary: "`hearth node remove` as an operation of the server",

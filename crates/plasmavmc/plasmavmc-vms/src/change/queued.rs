@@ -1,5 +1,6 @@
 //! The stored form of a request that waits in the queue of its VM or volume.
 
+use hearth_api::references::NamedIds;
 use hearth_service::error::ApiError;
 use plasmavmc_core::admission::Activity;
 use plasmavmc_store::jobs::{JobRecord, Task};
@@ -21,6 +22,9 @@ pub(crate) struct QueuedRequest {
     pub(crate) chainfire_cluster_id: u64,
     /// The exports that must succeed first, because the change destroys data.
     pub(crate) exports: Vec<Uuid>,
+    /// The images, snapshots and other resources that `change` has by name, but the caller gave by ID.
+    #[serde(default, skip_serializing_if = "NamedIds::is_empty")]
+    pub(crate) named_ids: NamedIds,
 }
 
 impl QueuedRequest {
@@ -55,6 +59,7 @@ pub async fn system_job(
             volume: None,
         },
         exports: Vec::new(),
+        named_ids: NamedIds::default(),
     };
     let task = Task::Request {
         kind: kind.to_owned(),

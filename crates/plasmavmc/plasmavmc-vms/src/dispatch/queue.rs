@@ -4,6 +4,7 @@
 //! its disks. The *runner* starts each job when its turn has come. Chainfire is the cluster's database.
 
 use chainfire_client::Op;
+use hearth_api::references::NamedIds;
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_core::OperationState;
 use plasmavmc_core::admission::{Activity, Verdict};
@@ -48,7 +49,8 @@ pub(crate) async fn projected_subject(
             ..*cx
         };
         // A request that cannot be planned will fail, and so changes nothing.
-        if let Ok(change) = request.change.plan(&cx, &subject).await {
+        let plan = request.change.plan(&cx, &subject);
+        if let Ok(change) = request.named_ids.scope(plan).await {
             planned.push(change);
         }
     }
@@ -119,6 +121,7 @@ pub(crate) async fn enqueue(
         chainfire_cluster_id: cluster_id,
         ids,
         exports: required_exports,
+        named_ids: NamedIds::current(),
     };
     let task = Task::Request {
         kind: planned_operation.kind_name().to_owned(),
@@ -177,13 +180,17 @@ enum RunOutcome {
 /// result with which the runner ends the job.
 #[hearth_service::boxed]
 pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
+    let request = QueuedRequest::from_job(&job.record)
+        .ok_or_else(|| precondition("a newer release queued this request").hint("repeat it"))?;
+    check_still_valid(job, &request).await?;
+    request.named_ids.clone().scope(commit(job, &request)).await
+}
+
+#[hearth_service::boxed]
+async fn commit(job: &Job, request: &QueuedRequest) -> Result<Option<Success>, ApiError> {
     let store = job.store();
     let scope = job.scope();
     let record = &job.record;
-    let request = QueuedRequest::from_job(record)
-        .ok_or_else(|| precondition("a newer release queued this request").hint("repeat it"))?;
-    check_still_valid(job, &request).await?;
-
     let cx = Context {
         app: &job.app,
         scope: &scope,

@@ -5,6 +5,7 @@
 //! its description and the VM's configuration at the time.
 
 use hearth_api::labels;
+use hearth_api::references::is_meant;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
@@ -29,6 +30,7 @@ use crate::app::idempotency::IdempotencyKey;
 use crate::change::{Context, PlannedChange};
 use crate::error::invalid;
 use crate::lookup::find_vm;
+use crate::references::SNAPSHOT;
 use crate::volume::protection;
 
 /// Maximum number of snapshots per VM. Each adds a layer that reads may have to traverse.
@@ -44,7 +46,7 @@ fn find_entry<'a>(vm: &'a VmRecord, name: &str) -> Result<&'a SnapshotEntry, Api
         .snapshots
         .entries
         .iter()
-        .find(|entry| entry.name.as_str() == name);
+        .find(|entry| entry.name.as_str() == name && is_meant(SNAPSHOT, name, &entry.id));
     matching.ok_or_else(|| {
         ApiError::new(
             ErrorKind::NotFound,

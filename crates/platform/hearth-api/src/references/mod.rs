@@ -11,6 +11,7 @@
 //! - A retry with an idempotency key is compared with the first request as both were sent. The resource may
 //!   have been renamed or deleted in between.
 
+mod named_ids;
 mod plan;
 mod resolution;
 
@@ -22,9 +23,10 @@ use hearth_service::error::ApiError;
 use iam_client::{Actor, ProjectRef};
 use uuid::Uuid;
 
+pub use self::named_ids::{NamedIds, is_meant};
 pub(crate) use self::plan::{ReferencePlan, plan};
+pub use self::resolution::request_digest;
 pub(crate) use self::resolution::{Resolution, original_uri};
-pub use self::resolution::{is_meant, request_digest};
 
 /// A kind of resource that has both a name and an ID, and the places in which requests name one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -18,14 +18,14 @@ use uuid::Uuid;
 use uuid::fmt::Hyphenated;
 
 use super::plan::{BodyType, ReferencePlan};
-use super::{Kind, PROJECT, Reference, Resolver, parse_id};
+use super::{Kind, NamedIds, PROJECT, Reference, Resolver, parse_id};
 use crate::extract::invalid_input;
 
 /// Maximum number of IDs in one request. Each costs a read before any permission is checked.
 const MAX_IDS: usize = 1000;
 
 tokio::task_local! {
-    static CURRENT: Resolution;
+    static DIGEST: Option<String>;
 }
 
 /// What is known about the references of one request. It travels in the request's extensions.
@@ -36,26 +36,17 @@ pub(crate) struct Resolution {
     project: Option<ProjectRef>,
     /// The last name of each kind, for [`Reference::parent`].
     names: BTreeMap<&'static str, String>,
-    /// The ID that each name has replaced, by kind and name.
-    replaced: BTreeMap<(&'static str, String), Uuid>,
+    named_ids: NamedIds,
     /// The number of references that look like IDs, whether or not they were found.
     id_count: usize,
     digest: Option<String>,
-}
-
-/// Returns whether the current request means the resource `id` by `name`. It does not if it has named another
-/// resource by ID, and `name` has passed from that one to this one since it was looked up.
-#[must_use]
-pub fn is_meant(kind: Kind, name: &str, id: &Uuid) -> bool {
-    let named_id = CURRENT.try_with(|current| current.replaced.get(&(kind.name, name.to_owned())).copied());
-    named_id.ok().flatten().is_none_or(|named_id| named_id == *id)
 }
 
 /// Returns a digest of the current request as it was sent, if it has an ID. A handler that compares retries
 /// itself must use it in place of its arguments, in which the same ID can become another name.
 #[must_use]
 pub fn request_digest() -> Option<String> {
-    CURRENT.try_with(|current| current.digest.clone()).ok().flatten()
+    DIGEST.try_with(Clone::clone).ok().flatten()
 }
 
 /// Returns the request's URI as it was sent.
@@ -83,7 +74,7 @@ impl Resolution {
             original_uri: head.uri.clone(),
             project: None,
             names: BTreeMap::new(),
-            replaced: BTreeMap::new(),
+            named_ids: NamedIds::default(),
             id_count: 0,
             digest: None,
         };
@@ -218,7 +209,7 @@ impl Resolution {
             }
             name = self.look_up(resolver, kind, text).await?;
             if let Some(name) = &name {
-                self.replaced.insert((kind.name, name.clone()), id);
+                self.named_ids.insert(kind, name, id);
             }
         }
         self.names
@@ -257,9 +248,9 @@ impl Resolution {
         self.access.can_see_project(project.id).then_some(project)
     }
 
-    /// Runs a handler, for which [`is_meant`] and [`request_digest`] then describe this request.
+    /// Runs a handler, for which [`super::is_meant`] and [`request_digest`] then describe this request.
     pub(crate) fn run<F: Future>(self, handler: F) -> impl Future<Output = F::Output> {
-        CURRENT.scope(self, handler)
+        DIGEST.scope(self.digest, self.named_ids.scope(handler))
     }
 }
 

@@ -303,3 +303,16 @@ async fn each_root_disk_comes_back_from_the_trash_with_its_own_image() {
     swap_root_disk(&rest, &store, &restore.replaced_item).await;
     assert_eq!(get(&rest, "vms/web").await["image"], "next");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_queued_request_uses_the_image_that_it_has_named_by_id() {
+    let rest = start().await;
+    create_web(&rest).await;
+    let public = get(&rest, "/v1/images/next").await;
+    let own = rest.run("200 PUT images/next?format=raw {}").await;
+    assert_ne!(own["sha256"], public["sha256"]);
+
+    let request = json!({"image": public["id"]});
+    rest.run(&format!("202 POST vms/web/rebuild {request}")).await;
+    assert_eq!(spec(&rest, "web").image.unwrap().sha256, public["sha256"]);
+}
