@@ -13,7 +13,7 @@ use plasmavmc_core::{DEFAULT_GROUP, Hypervisor, SecurityRule};
 use plasmavmc_hub::transfer::{Export, Item};
 use plasmavmc_store::Store;
 use plasmavmc_store::jobs::backup::{BackupTask, SavedDatabase};
-use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::records::{VmRecord, VmVolume};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::identity::Identity;
 use plasmavmc_vms::error::{contended, precondition};
@@ -239,6 +239,54 @@ impl Metadata {
             fields.insert("copied_at_ms".to_owned(), now_ms().into());
         }
         metadata
+    }
+
+    /// Whether each data volume of `vm` that the backup may hold still has the name that it has there.
+    pub(super) fn has_same_volume_names(&self, vm: &VmRecord) -> bool {
+        let mut data_volumes = vm.volumes.iter().filter(|volume| !volume.boot);
+        data_volumes.all(|volume| {
+            // Without the serial numbers, a rename cannot be ruled out.
+            let Some(identity) = &self.identity else {
+                return false;
+            };
+            let serial = volume.guest_serial();
+            let mut saved = identity.serials.iter();
+            saved.all(|(name, saved_serial)| (*name == volume.name) == (*saved_serial == serial))
+        })
+    }
+
+    /// Returns the index of the one among `volumes` that the saved volume `name` is restored into. It must hold
+    /// at least `size_bytes`.
+    pub(super) fn find_counterpart(
+        &self,
+        name: &str,
+        size_bytes: u64,
+        volumes: &[&VmVolume],
+    ) -> Option<usize> {
+        let saved_serial = self.serial_of(name);
+        let is_large_enough = |volume: &VmVolume| volume.size_bytes >= size_bytes;
+
+        // The volume may have been renamed, or restored under another name, so the serial is tried first.
+        let same_serial = volumes.iter().position(|volume| {
+            Some(volume.guest_serial().as_str()) == saved_serial && is_large_enough(volume)
+        });
+        same_serial.or_else(|| {
+            volumes.iter().position(|volume| {
+                let serial = volume.guest_serial();
+                let is_another_saved_volume = self.serials().any(|(_, saved)| *saved == serial);
+                volume.name.as_str() == name && !is_another_saved_volume && is_large_enough(volume)
+            })
+        })
+    }
+
+    /// Returns the serial number of the saved volume `name`.
+    pub(super) fn serial_of(&self, name: &str) -> Option<&str> {
+        let (_, serial) = self.serials().find(|(saved, _)| saved.as_str() == name)?;
+        Some(serial)
+    }
+
+    fn serials(&self) -> impl Iterator<Item = (&Name, &String)> {
+        self.identity.iter().flat_map(|identity| &identity.serials)
     }
 
     pub(super) fn is_corrupt(&self) -> bool {

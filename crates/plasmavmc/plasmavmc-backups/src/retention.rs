@@ -120,6 +120,7 @@ impl<'a> Candidate<'a> {
         let candidates = backups.iter().map(|(backup, metadata)| {
             let mut items = file_names(backup);
             items.retain(|name| name.starts_with(VOLUME_PREFIX) || name.starts_with(STATE_PREFIX));
+            items.retain(|name| !is_renamed_later(name, metadata, backups));
             if any_boot_test_failed && let Some(has_passed) = boot_test_result(metadata) {
                 // Also keep the last tested backup, as evidence of the result.
                 items.push(BOOT_TESTED_MARKER);
@@ -135,6 +136,23 @@ impl<'a> Candidate<'a> {
         });
         candidates.collect()
     }
+}
+
+/// Whether a newer one of `backups` holds the volume in `file` under another name.
+fn is_renamed_later(file: &str, metadata: &Metadata, backups: &[(Manifest, Metadata)]) -> bool {
+    fn serial_in<'a>(metadata: &'a Metadata, file: &str) -> Option<&'a str> {
+        metadata.serial_of(file.strip_prefix(VOLUME_PREFIX)?)
+    }
+    let Some(serial) = serial_in(metadata, file) else {
+        return false;
+    };
+    let mut newer = backups
+        .iter()
+        .filter(|(_, other)| other.created_at_ms > metadata.created_at_ms);
+    newer.any(|(backup, other)| {
+        let mut files = backup.files.iter();
+        files.any(|other_file| other_file.name != file && serial_in(other, &other_file.name) == Some(serial))
+    })
 }
 
 /// Returns the indexes of the backups to delete. Backups that a wrong clock has dated in the future are kept,

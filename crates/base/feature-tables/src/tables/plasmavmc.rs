@@ -58,12 +58,23 @@ pub const KEPT_GATEWAYS: Feature = Feature {
     stored: &["plasmavmc-store::NetworkOptions.gateway"],
 };
 
+/// The previous release finds the base of an incremental backup by the volume's name, so it would mix the data
+/// of two volumes that have swapped names.
+pub const VOLUME_RENAMES: Feature = Feature {
+    id: "volume-renames",
+    level: FeatureLevel(2),
+    summary: "renaming a volume",
+    note: "",
+    stored: &[],
+};
+
 pub(super) const TABLE: &[Feature] = &[
     BACKUP_COPIES,
     LOST_DISK_RESTORES,
     REBUILDS,
     PENDING_NICS,
     KEPT_GATEWAYS,
+    VOLUME_RENAMES,
     Feature {
         id: "vm-edits",
         level: FeatureLevel::PREVIOUS,
@@ -84,7 +95,7 @@ pub(super) const TABLE: &[Feature] = &[
         level: FeatureLevel::PREVIOUS,
         summary: "IDs in place of names in requests that are queued",
         note: "While a server of the previous release leads, such a request uses the resource that has the name.",
-        stored: &["hearth-api::NamedIds", "plasmavmc-vms::QueuedRequest.named_ids"],
+        stored: &["plasmavmc-vms::QueuedRequest.named_ids"],
     },
     Feature {
         id: "node-removals",

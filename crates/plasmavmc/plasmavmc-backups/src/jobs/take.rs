@@ -187,6 +187,11 @@ async fn write_vm(
     // excluded volumes too, so it would send only the changes of a volume that the base does not have.
     let base = base.filter(|(_, metadata)| metadata.excluded_volumes.is_subset(&task.excluded_volumes));
 
+    let vm = job.vm().await?.record.value;
+    cluster::restore::check_has_disks(&vm)?;
+    // The node tracks the changes of each disk, but they are applied to the base's file of the same name.
+    let base = base.filter(|(_, metadata)| metadata.has_same_volume_names(&vm));
+
     // A checkpoint names the point in time from which the node tracks changes for the next backup.
     let checkpoint = Checkpoint {
         series: repository.id().to_owned(),
@@ -195,8 +200,6 @@ async fn write_vm(
         since: base.as_ref().map(|(_, metadata)| metadata.checkpoint.clone()),
     };
 
-    let vm = job.vm().await?.record.value;
-    cluster::restore::check_has_disks(&vm)?;
     let mut metadata = Metadata::from_vm(job.store(), &vm, task).await?;
     metadata.checkpoint.clone_from(&checkpoint.name);
     let excluded: Vec<VolumeId> = vm

@@ -35,6 +35,7 @@ use crate::{Backups, integrity, jobs};
 pub struct VmBackup {
     target: TargetRecord,
     manifest: Manifest,
+    metadata: Metadata,
     created_at_ms: i64,
     /// `PROJECT/NAME` of the VM, if this is a cluster backup.
     from_vm: Option<String>,
@@ -49,7 +50,7 @@ impl VmBackup {
             rfc3339(self.created_at_ms),
             self.target.name
         );
-        let restored = RestoredFiles::select(vm, &self.manifest).volume_ids;
+        let restored = RestoredFiles::select(vm, self).volume_ids;
         for volume in vm.local_volumes().filter(|volume| !restored.contains(&volume.id)) {
             text += &format!(
                 "; it lacks the volume `{}`, which is detached and lost",
@@ -177,9 +178,10 @@ impl TargetSearch<'_> {
                         target: self.target.clone(),
                         manifest,
                         created_at_ms: metadata.created_at_ms,
+                        metadata,
                         from_vm: None,
                     };
-                    self.newest.offer(metadata.vm_id, backup);
+                    self.newest.offer(backup.metadata.vm_id, backup);
                 }
             }
         }
@@ -223,10 +225,13 @@ impl TargetSearch<'_> {
                     continue;
                 };
                 // An earlier VM may have had the name.
-                if Metadata::from_manifest(&manifest).is_ok_and(|metadata| metadata.vm_id == vm.id) {
+                if let Ok(metadata) = Metadata::from_manifest(&manifest)
+                    && metadata.vm_id == vm.id
+                {
                     let backup = VmBackup {
                         target: self.target.clone(),
                         manifest,
+                        metadata,
                         created_at_ms,
                         from_vm: Some(name),
                     };
@@ -273,13 +278,16 @@ struct RestoredFiles {
 }
 
 impl RestoredFiles {
-    fn select(vm: &VmRecord, backup: &Manifest) -> Self {
+    fn select(vm: &VmRecord, backup: &VmBackup) -> Self {
+        let attached = vm.local_volumes().filter(|volume| !volume.detaching);
+        let (boot_volumes, data_volumes): (Vec<_>, Vec<_>) = attached.partition(|volume| volume.boot);
         let mut selection = Self {
             volumes: Vec::new(),
             volume_ids: Vec::new(),
             skipped: Vec::new(),
         };
         for file in backup
+            .manifest
             .files
             .iter()
             .filter(|file| !file.name.starts_with(STATE_PREFIX))
@@ -288,15 +296,18 @@ impl RestoredFiles {
             if is_root && vm.boot_volume().is_none() {
                 continue;
             }
-            let volume_name = file.name.strip_prefix(VOLUME_PREFIX);
-            let destination = vm.local_volumes().find(|volume| {
-                let is_match = if is_root {
-                    volume.boot
-                } else {
-                    !volume.boot && volume_name == Some(volume.name.as_str())
-                };
-                is_match && !volume.detaching && volume.size_bytes >= file.size_bytes
-            });
+            let destination = if is_root {
+                let mut boot_volumes = boot_volumes.iter();
+                boot_volumes.find(|volume| volume.size_bytes >= file.size_bytes)
+            } else {
+                let name = file.name.strip_prefix(VOLUME_PREFIX);
+                let index = name.and_then(|name| {
+                    backup
+                        .metadata
+                        .find_counterpart(name, file.size_bytes, &data_volumes)
+                });
+                index.map(|index| &data_volumes[index])
+            };
             let Some(volume) = destination else {
                 selection.skipped.push(file.name.clone());
                 continue;
@@ -338,7 +349,7 @@ pub async fn plan(
     let store = app.store();
     let project = app.authorizer().project_by_id(vm.value.project_id);
     let project = project.ok_or_else(|| precondition("the VM belongs to no project"))?;
-    let files = RestoredFiles::select(&vm.value, &backup.manifest);
+    let files = RestoredFiles::select(&vm.value, backup);
     if !files.skipped.is_empty() {
         let level = iam_client::feature_level::read(store.client()).await?;
         LOST_DISK_RESTORES

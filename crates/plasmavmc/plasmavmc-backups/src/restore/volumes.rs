@@ -126,7 +126,10 @@ impl RestoreRequest<'_> {
                 warnings.push(format!("the backup does not hold volume `{}`", saved.name));
                 continue;
             };
-            let volume = if let Some(index) = self.find_counterpart(saved, size_bytes, &unmatched) {
+            let counterpart = self
+                .metadata
+                .find_counterpart(saved.name.as_str(), size_bytes, &unmatched);
+            let volume = if let Some(index) = counterpart {
                 plan_overwrite(unmatched.remove(index), file)
             } else {
                 // Create a new volume.
@@ -168,31 +171,6 @@ impl RestoreRequest<'_> {
             )
         }));
         Ok(planned)
-    }
-
-    /// Returns the index of the attached volume that `saved` overwrites. It must hold at least `size_bytes`.
-    fn find_counterpart(
-        &self,
-        saved: &SavedVolume,
-        size_bytes: u64,
-        attached: &[&VmVolume],
-    ) -> Option<usize> {
-        let identity = self.metadata.identity.as_ref();
-        let saved_serial = identity.and_then(|identity| identity.serials.get(&saved.name));
-        let is_large_enough = |volume: &VmVolume| volume.size_bytes >= size_bytes;
-
-        // The volume may have been renamed, or restored under another name, so the serial is tried first.
-        let same_serial = attached
-            .iter()
-            .position(|volume| Some(&volume.guest_serial()) == saved_serial && is_large_enough(volume));
-        same_serial.or_else(|| {
-            attached.iter().position(|volume| {
-                let serial = volume.guest_serial();
-                let is_another_saved_volume =
-                    identity.is_some_and(|identity| identity.serials.values().any(|saved| *saved == serial));
-                volume.name == saved.name && !is_another_saved_volume && is_large_enough(volume)
-            })
-        })
     }
 
     /// Chooses storage pools for the new local disks: the `requested_pool`, or else their original pools if

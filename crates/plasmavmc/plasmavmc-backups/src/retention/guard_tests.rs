@@ -86,3 +86,23 @@ fn a_restore_holds_older_backups_until_that_same_restore_is_confirmed() {
     assert!(!RestoreHold::new(restored_at_ms, confirmed_restore_ms).protects(99));
     assert!(!RestoreHold::new(None, confirmed_restore_ms).protects(99));
 }
+
+#[test]
+fn a_renamed_volume_is_not_kept_under_its_old_name() {
+    let with_serial = |name: &str, serial: &str, created_at_ms: i64| {
+        let (manifest, mut metadata) = backup(&format!("volume/{name}"), created_at_ms);
+        let identity = json!({"uuid": metadata.vm_id, "revision": 0, "serials": {name: serial}, "nics": []});
+        metadata.identity = serde_json::from_value(identity).unwrap();
+        (manifest, metadata)
+    };
+    let backups = [
+        with_serial("gone", "1", 0),
+        with_serial("old", "2", 1),
+        with_serial("new", "2", 2),
+    ];
+    let keep_one = Retention {
+        last: 1,
+        ..Retention::default()
+    };
+    assert_eq!(expired(&Candidate::from_vm_backups(&backups), keep_one, 9), [1]);
+}

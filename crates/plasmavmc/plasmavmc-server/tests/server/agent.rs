@@ -85,6 +85,8 @@ pub(crate) struct SimAgentState {
     pub(crate) copy_sources: BTreeMap<String, String>,
     /// Disk contents, which exports read and imports write.
     pub(crate) disks: crate::agent_disks::Disks,
+    /// The contents of the disks at each checkpoint. If set, backups are incremental.
+    pub(crate) checkpoints: Option<BTreeMap<String, crate::agent_disks::Disks>>,
     /// If set, the node fails to download an image with this error.
     pub(crate) image_fetch_error: Option<String>,
     /// Files in the guests, by path.

@@ -24,7 +24,7 @@ const CHUNK_BYTES: usize = 4 << 20;
 const EXTENT_ALIGNMENT_BYTES: u64 = 64 << 10;
 
 /// The contents of disks and state files, by `VM_ID/root`, `VM_ID/state/NAME` or `VOLUME_ID`. An unknown disk
-/// is 1 MiB of zeros. Exports are never incremental.
+/// is 1 MiB of zeros.
 pub(crate) type Disks = BTreeMap<String, Vec<u8>>;
 
 fn disk_key(request: &TransferRequest, kind: &ItemKind) -> String {
@@ -70,8 +70,17 @@ fn exported_kinds(agent_state: &SimAgentState, request: &TransferRequest) -> Vec
         .collect()
 }
 
+/// Records the export's checkpoint, and returns the disks as they were at the previous one.
+fn record_checkpoint(agent_state: &mut SimAgentState, request: &TransferRequest) -> Option<Disks> {
+    let checkpoint = request.checkpoint.as_ref()?;
+    let checkpoints = agent_state.checkpoints.as_mut()?;
+    checkpoints.insert(checkpoint.name.clone(), agent_state.disks.clone());
+    checkpoints.get(&checkpoint.since).cloned()
+}
+
 /// Returns all frames of an export: `Ready` with the list of items, their extents, and `Done`.
-fn export_frames(agent_state: &SimAgentState, request: &TransferRequest) -> Vec<Frame> {
+fn export_frames(agent_state: &mut SimAgentState, request: &TransferRequest) -> Vec<Frame> {
+    let base = record_checkpoint(agent_state, request).unwrap_or_default();
     let guest = agent_state.guests.get(&request.vm_id);
     let mut ready = TransferReady {
         running: guest.is_some_and(|guest| guest.state == VmState::Running),
@@ -81,9 +90,12 @@ fn export_frames(agent_state: &SimAgentState, request: &TransferRequest) -> Vec<
     for (item_index, kind) in (0..).zip(exported_kinds(agent_state, request)) {
         let bytes = agent_state.disks.get(&disk_key(request, &kind)).cloned();
         let bytes = bytes.unwrap_or_else(|| vec![0; 1 << 20]);
+        let is_unchanged = base.get(&disk_key(request, &kind)) == Some(&bytes);
         for (offset, chunk) in (0..).step_by(CHUNK_BYTES).zip(bytes.chunks(CHUNK_BYTES)) {
             let is_zero = chunk == vec![0; chunk.len()];
-            let content = if is_zero {
+            let content = if is_unchanged {
+                Content::UnchangedBytes(chunk.len() as u64)
+            } else if is_zero {
                 Content::ZeroBytes(chunk.len() as u64)
             } else {
                 Content::Data(chunk.to_vec())
@@ -97,7 +109,7 @@ fn export_frames(agent_state: &SimAgentState, request: &TransferRequest) -> Vec<
         ready.items.push(TransferItem {
             kind: Some(kind),
             size_bytes: bytes.len() as u64,
-            incremental: false,
+            incremental: is_unchanged,
         });
     }
     frames.insert(0, Frame::Ready(ready));
@@ -125,7 +137,7 @@ pub(crate) async fn serve(hub: Channel, agent_state: Arc<Mutex<SimAgentState>>, 
     // The server's first frame says whether this is an export or an import.
     match next_frame(&mut inbound).await? {
         Frame::Export(request) => {
-            let frames = export_frames(&agent_state.lock().unwrap(), &request);
+            let frames = export_frames(&mut agent_state.lock().unwrap(), &request);
             for frame in frames {
                 send(frame).await.ok()?;
             }

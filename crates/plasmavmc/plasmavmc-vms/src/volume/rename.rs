@@ -1,6 +1,7 @@
 //! Renames a volume. Nodes, snapshots, replicas and the trash know a volume by its ID, so only the records that
-//! hold its name change, all in one transaction.
+//! hold its name change, all in one transaction. Backups keep the old name, and find the volume by its serial number.
 
+use feature_tables::tables::plasmavmc::VOLUME_RENAMES;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use plasmavmc_store::jobs::{JobRecord, Task};
@@ -21,6 +22,7 @@ pub(super) async fn apply(
     if name == record.name {
         return Ok(WriteSet::default());
     }
+    scope.require(&VOLUME_RENAMES).await?;
     if scope
         .store
         .volume_by_name(record.project_id, &name)

@@ -60,6 +60,7 @@ async fn a_lost_nodes_vms_return_from_their_newest_backups_despite_a_crash() {
     fixture.back_up("web").await;
     fixture.fill_disk(&format!("{}/root", web.id), NEW_FILL);
     fixture.back_up("web").await;
+    fixture.rename_volumes(&[("data", "db")]).await;
     for vm in ["unsaved", "unwanted"] {
         fixture.create_filled_vm(json!({"name": vm}), OLD_FILL).await;
     }
@@ -117,7 +118,7 @@ async fn a_lost_nodes_vms_return_from_their_newest_backups_despite_a_crash() {
     assert_eq!((restored.id, restored.address), (web.id, web.address));
     assert_eq!((restored.node.as_deref(), restored.vcpus), (Some("node02"), 2));
     assert_eq!(fixture.root_fill_byte("web").await, NEW_FILL);
-    assert_eq!(fixture.volume_fill_byte("data").await, VOLUME_FILL);
+    assert_eq!(fixture.volume_fill_byte("db").await, VOLUME_FILL);
 
     // Only a user deletes a VM or volume. The node's record goes with the last one.
     fixture.wait_for_deletion("unwanted").await;

@@ -14,6 +14,7 @@ mod lost_node;
 mod purge_guards;
 mod queue;
 mod remote;
+mod renames;
 mod restore;
 mod schedules;
 mod stale_jobs;
@@ -22,6 +23,7 @@ mod targets;
 use std::path::{Path, PathBuf};
 
 use hearth_types::Name;
+use iam_client::feature_level::{self, FeatureLevelRecord};
 use plasmavmc_client::backups::{Backup, BackupFilter, BackupJob, BackupLocator};
 use plasmavmc_client::types::{Operation, OperationState, Vm, VolumeState};
 use plasmavmc_client::{ClientError, PlasmaClient};
@@ -156,6 +158,19 @@ impl Fixture {
         client.attach_volume(project, &name(volume), vm).await.unwrap();
         wait_for_volume_state(client, project, volume, VolumeState::Attached).await;
         self.fill_disk(&created.id.to_string(), fill);
+    }
+
+    /// Finalizes the upgrade, which renames need, and then renames volumes in the given order.
+    async fn rename_volumes(&self, renames: &[(&str, &str)]) {
+        let level = json!(FeatureLevelRecord::NEWEST).to_string();
+        self.cluster.store.put(feature_level::KEY, level).await.unwrap();
+        for (old, new) in renames {
+            let update = body(json!({"name": new}));
+            self.client
+                .update_volume(&self.project, &name(old), &update)
+                .await
+                .unwrap();
+        }
     }
 
     /// Fills a disk of the simulated node with `byte`. `disk` is `VM_ID/root`, `VM_ID/state/NAME` or a

@@ -306,12 +306,9 @@ async fn a_schedule_excludes_the_same_volumes_after_they_are_renamed() {
     })
     .await;
 
-    for (old, new) in [("cache", "scratch"), ("data", "deleted")] {
-        client
-            .update_volume(project, &name(old), &body(json!({"name": new})))
-            .await
-            .unwrap();
-    }
+    fixture
+        .rename_volumes(&[("cache", "scratch"), ("data", "deleted")])
+        .await;
     let schedule = client
         .get_backup_schedule(project, &name("nightly"))
         .await

@@ -58,12 +58,16 @@ async fn data_disks_grow_come_and_go_whatever_their_names() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_renamed_volume_stays_attached_and_keeps_its_copies() {
-    let rest = start().await;
+    let rest = crate::rest::RestFixture::start().await;
     let script = r#"
         202 POST vms {"name": "web", "image": "tiny"}
         202 POST volumes {"name": "uploads", "size_bytes": 1048576}
         202 POST volumes {"name": "copy", "source": "uploads"}
         202 POST volumes/uploads/attach {"vm": "web"}
+        412 PATCH volumes/uploads {"name": "media"} => renaming a volume"#;
+    play(&rest, script).await;
+    super::finalize(&rest).await;
+    let script = r#"
         409 PATCH volumes/uploads {"name": "copy"} => already has a volume `copy`
         400 PATCH volumes/uploads {"name": "Media"} => the name `Media`
         200 PATCH volumes/uploads {"name": "uploads"}"#;
