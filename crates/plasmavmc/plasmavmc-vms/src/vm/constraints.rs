@@ -5,11 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use hearth_service::error::ApiError;
+use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use plasmavmc_client::types::VmMigrate;
-use plasmavmc_core::OperationKind;
 use plasmavmc_core::admission::Activity;
+use plasmavmc_core::{GroupRule, OperationKind};
 use plasmavmc_store::records::{GroupRecord, VmRecord};
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::vm::migration::group_membership_writes;
@@ -52,6 +52,8 @@ pub(super) async fn plan(
         .placement_inputs(new.project_id, &joined_names)
         .await?;
     let joined = joinable_groups(scope, &inputs)?;
+    check_groups_are_settled(&joined)?;
+    check_replica_can_fail_over(scope, old, new).await?;
     let leaving_writes = leave_groups(scope, old, &(&old.groups - &new.groups)).await?;
     let mut change = PlacementChange {
         write_set: group_membership_writes(new, &inputs, &new.placement.node)?.and(leaving_writes),
@@ -73,6 +75,44 @@ pub(super) async fn plan(
         change.migration = Some(job.id);
     }
     Ok(change)
+}
+
+/// Fails while the members of a strict `together` group are on several nodes, because the VM could follow one
+/// that is about to move.
+fn check_groups_are_settled(joined: &[&GroupRecord]) -> Result<(), ApiError> {
+    let is_split = |group: &GroupRecord| BTreeSet::from_iter(group.members.values()).len() > 1;
+    let mut together = joined
+        .iter()
+        .filter(|group| group.strict && group.rule == GroupRule::Together);
+    let Some(group) = together.find(|group| is_split(group)) else {
+        return Ok(());
+    };
+    let message = format!("the VMs of placement group `{}` are on several nodes", group.name);
+    Err(ApiError::new(ErrorKind::Unavailable, message).hint("try again when they have migrated to one node"))
+}
+
+/// Fails if a new selector excludes either node of a replicated VM. A failover needs the replica's node, and a
+/// migration can leave the replica on the VM's present node.
+async fn check_replica_can_fail_over(
+    scope: &Scope<'_>,
+    old: &VmRecord,
+    new: &VmRecord,
+) -> Result<(), ApiError> {
+    let Some(replication) = &new.disks.replication else {
+        return Ok(());
+    };
+    for node in [&new.placement.node, &replication.node] {
+        if let Some(label) = missing_new_label(scope, old, new, node).await? {
+            let message = format!(
+                "VM `{}` is replicated, and its node {node} lacks the label {label}",
+                new.name
+            );
+            return Err(
+                precondition(message).hint("first move the VM and its replica to nodes with that label")
+            );
+        }
+    }
+    Ok(())
 }
 
 async fn leave_groups(
@@ -143,6 +183,17 @@ async fn strict_violation(
             group.name
         )));
     }
+    let missing = missing_new_label(scope, old, new, node).await?;
+    Ok(missing.map(|label| format!("lacks the label {label}")))
+}
+
+/// If the VM's selector has changed, returns one of its labels that `node` lacks, as `KEY=VALUE`.
+async fn missing_new_label(
+    scope: &Scope<'_>,
+    old: &VmRecord,
+    new: &VmRecord,
+    node: &Name,
+) -> Result<Option<String>, ApiError> {
     let selector = &new.node_requirements.node_selector;
     if *selector == old.node_requirements.node_selector {
         return Ok(None);
@@ -153,7 +204,7 @@ async fn strict_violation(
         .unwrap_or_default();
     let mut required = selector.iter();
     let missing = required.find(|(key, value)| labels.get(key) != Some(*value));
-    Ok(missing.map(|(key, value)| format!("lacks the label {key}={value}")))
+    Ok(missing.map(|(key, value)| format!("{key}={value}")))
 }
 
 /// Plans a migration of the changed VM only to learn its target. Returns `None` if the VM is migrating

@@ -1,8 +1,12 @@
 //! Placement groups and node selectors of existing VMs. Each node has the label `rack=NODE`.
 
+use hearth_service::fail_points::FailPoints;
+use plasmavmc_store::records::{Replication, VmRecord};
+use plasmavmc_store::{Store, keys};
 use serde_json::{Value, json};
 
 use super::{crash_at, finalize, get, play, start, wait_for};
+use crate::agent::MigrationBehavior;
 use crate::rest::{FULL_NODE, RestFixture};
 
 async fn member_nodes(rest: &RestFixture, group: &str) -> Vec<Value> {
@@ -80,4 +84,54 @@ async fn a_group_has_labels_once_the_cluster_is_finalized() {
     let group = play(&rest, script).await;
     assert_eq!(group["labels"], json!({"tier": "db"}));
     assert_eq!(group["strict"], false);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_vm_waits_to_join_a_strict_group_whose_members_are_still_moving() {
+    let mut rest = start().await;
+    rest.add_node(FULL_NODE).await;
+    let script = r#"
+        200 POST groups {"name": "app", "rule": "together", "strict": true}
+        202 POST vms {"name": "a", "image": "tiny", "groups": ["app"], "node_selector": {"rack": "node0"}}
+        202 POST vms {"name": "b", "image": "tiny", "node_selector": {"rack": "node1"}}
+        202 POST vms {"name": "c", "image": "tiny", "node_selector": {"rack": "node0"}}"#;
+    play(&rest, script).await;
+    for node in &rest.nodes {
+        node.state.lock().unwrap().migration_behavior = MigrationBehavior::Stall;
+    }
+    let join = r#"{"groups": ["app"], "node_selector": {}}"#;
+    rest.send(&format!("202 PATCH vms/b {join}")).await.unwrap();
+    let refusal = rest.send(&format!("503 PATCH vms/c {join}")).await.unwrap();
+    assert!(refusal.to_string().contains("on several nodes"), "{refusal}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_selector_must_allow_the_failover_to_a_replica() {
+    let mut rest = start().await;
+    rest.add_node(FULL_NODE).await;
+    let script = r#"
+        202 POST vms {"name": "a", "image": "tiny", "node_selector": {"rack": "node0"}}
+        202 PATCH vms/a {"node_selector": {}}"#;
+    play(&rest, script).await;
+    // The simulated nodes do not replicate.
+    let store = Store::new(
+        rest.cluster.store.clone(),
+        FailPoints::in_process(),
+        rest.cluster.tasks.clone(),
+    );
+    let mut vm = store
+        .list_all::<VmRecord>(keys::VMS)
+        .await
+        .unwrap()
+        .remove(0)
+        .value;
+    let interval_s = 60;
+    vm.disks.replication = Some(Replication::new("node1".parse().unwrap(), interval_s).into());
+    let key = keys::vm(vm.project_id, vm.id);
+    rest.cluster.store.put(key, json!(vm).to_string()).await.unwrap();
+
+    let script = r#"
+        412 PATCH vms/a {"node_selector": {"rack": "node0"}} => its node node1 lacks the label rack=node0
+        412 PATCH vms/a {"node_selector": {"rack": "node1"}} => its node node0 lacks the label rack=node1"#;
+    play(&rest, script).await;
 }
