@@ -33,7 +33,7 @@ const ROLES_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Serialize)]
 struct NodeWithRoles {
     #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
-    details: NodeDetails,
+    node: NodeDetails,
     /// Empty if Kindling does not respond, as in a single-node cluster.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     roles: Vec<String>,
@@ -49,7 +49,7 @@ impl NodeWithRoles {
             .find(|machine| machine.node.as_str() == details.node.name);
         let roles = machine.map(|machine| machine.roles.clone()).unwrap_or_default();
         Self {
-            details,
+            node: details,
             roles,
             host: None,
         }
@@ -92,7 +92,7 @@ impl Row for NodeWithRoles {
     ];
 
     fn cells(&self) -> Vec<String> {
-        let node = &self.details.node;
+        let node = &self.node.node;
         let memory_in_whole_mib = node.memory_bytes - node.memory_bytes % MIB;
         vec![
             node.name.clone(),
@@ -104,8 +104,8 @@ impl Row for NodeWithRoles {
                 bytes(node.memory_bytes_claimed),
                 bytes(memory_in_whole_mib)
             ),
-            usage::cpu_cell(self.details.usage.as_ref()),
-            usage::memory_cell(self.details.usage.as_ref()),
+            usage::cpu_cell(self.node.usage.as_ref()),
+            usage::memory_cell(self.node.usage.as_ref()),
             node.network_mode.clone(),
             node.accelerator.clone(),
             node.agent_version.clone(),
@@ -246,8 +246,8 @@ fn state_label(node: &Node) -> String {
 
 async fn show(env: &Env, node: impl Into<NodeDetails>) -> Result<()> {
     let mut view = NodeWithRoles::new(node.into(), &machines_if_available(env).await);
-    view.host = host_features::fetch(&env.context.plasmavmc().await?, &view.details.node.name).await;
-    let node = &view.details.node;
+    view.host = host_features::fetch(&env.context.plasmavmc().await?, &view.node.node.name).await;
+    let node = &view.node.node;
     let claimed = |amount: String, total: String| format!("{amount} of {total} claimed");
     let mut fields = vec![
         ("name", node.name.clone()),
@@ -277,7 +277,7 @@ async fn show(env: &Env, node: impl Into<NodeDetails>) -> Result<()> {
         ),
         ("agent", node.agent_version.clone()),
     ];
-    fields.extend(usage::rows(view.details.usage.as_ref()));
+    fields.extend(usage::rows(view.node.usage.as_ref()));
     if let Some(host) = &view.host {
         fields.extend(host_features::rows(host));
     }
