@@ -118,6 +118,8 @@ pub async fn create(
             // A repeated request for an `auto` subnet has drawn a new random one, but must match the network.
             options.ipv6 = network_ipv6::reuse_existing_if_auto(options.ipv6, requested_ipv6, existing);
             if let Some(existing) = existing {
+                // A request cannot name the gateway that a widened network has kept.
+                options.gateway = existing.options.gateway;
                 // Creating a network that already exists with the same settings succeeds.
                 if existing.subnet == subnet
                     && existing.options == options

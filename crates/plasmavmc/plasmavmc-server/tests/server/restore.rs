@@ -616,6 +616,43 @@ async fn records_catch_up_with_the_epochs_that_nodes_have_seen() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_a_guest_that_was_readdressed_after_the_backup_is_rebooted() {
+    let (fixture, agent) = Fixture::start().await;
+    let project = fixture.project.clone();
+    for vm in ["same", "other-address", "other-mac"] {
+        fixture.create_vm(&project, vm).await;
+    }
+    let backup = fixture.backup().await;
+    let mut node_vms = power_off(agent).await;
+    for vm in &mut node_vms {
+        vm.generation = 9;
+        let spec = vm.spec.as_mut().unwrap();
+        let nic = spec.nic.as_mut().unwrap();
+        match spec.name.as_str() {
+            "other-address" => nic.address = "10.77.0.200".to_owned(),
+            "other-mac" => nic.mac = "02:00:00:00:00:07".to_owned(),
+            _ => {}
+        }
+    }
+
+    let fixture = fixture.restore(&backup, BackupFormat::Current).await;
+    fixture.report_holdings("n1", &node_vms, &[]).await;
+    let agent = fixture.start_agent("n1").await;
+    for (vm, is_rebooted, revision) in [
+        ("same", false, 0),
+        ("other-address", true, 0),
+        ("other-mac", true, 1),
+    ] {
+        let id = wait_until_settled(&fixture.client, &project, vm).await.id;
+        let assignment = agent.state.lock().unwrap().guests[&id.to_string()]
+            .assignment
+            .clone();
+        assert_eq!(assignment.boot_generation > 9, is_rebooted, "{vm}");
+        assert_eq!(assignment.spec.unwrap().guest_data_revision, revision, "{vm}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_reported_late_in_a_reused_epoch_is_moved_to_the_trash() {
     let (fixture, agent) = Fixture::start().await;
     let vm = fixture.create_vm(&fixture.project, "web").await;

@@ -20,6 +20,7 @@ use plasmavmc_client::trash::ROOT_FILE;
 use plasmavmc_core::storage::Location;
 use plasmavmc_core::{Desired, Holder, Resources, StorageClass, Volume};
 
+use super::ports::port_from_nic;
 use super::spec::{aborted_epoch, image_reference, power_generation};
 use crate::records::{EvictedRecord, InheritedIdentity, OperationRef, Rebuild, VmRecord, VolumeRecord};
 use crate::time::now_ms;
@@ -101,6 +102,8 @@ fn catch_up_guest(after: &mut VmRecord, record: &VmRecord, spec: &VmSpec) {
     after.updates.guest_data_revision = spec.guest_data_revision;
     after.inherited = InheritedIdentity::from(spec);
 
+    catch_up_address(after, spec);
+
     let runs_as_ha_guest = spec.movable;
     if record.ha && !runs_as_ha_guest {
         after.updates.ha_unconfirmed = true;
@@ -114,6 +117,28 @@ fn catch_up_guest(after: &mut VmRecord, record: &VmRecord, spec: &VmSpec) {
     };
     let charged_in_backup = record.claim();
     after.keep_charged(charged_in_backup.each_max(in_use));
+}
+
+/// Reboots a guest whose primary NIC was changed after the backup. It gets back the addresses in the record, and
+/// would otherwise keep using the newer ones, which its node then drops.
+fn catch_up_address(after: &mut VmRecord, spec: &VmSpec) {
+    let in_use = spec
+        .nic
+        .as_ref()
+        .and_then(|nic| port_from_nic(nic, &spec.security_groups));
+    let Some(in_use) = in_use else {
+        return;
+    };
+    let recorded = after.primary_port();
+    let has_same_guest_config = recorded.has_same_guest_config(&in_use);
+    if !has_same_guest_config {
+        after.updates.guest_data_revision += 1;
+    }
+    let has_same_address =
+        recorded.address == in_use.address && recorded.network_number() == in_use.network_number();
+    if !has_same_guest_config || !has_same_address {
+        after.boot_generation = after.generation;
+    }
 }
 
 /// Makes the node start, stop or reboot the guest only if the desired state in the backup differs from the

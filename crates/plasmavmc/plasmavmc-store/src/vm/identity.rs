@@ -144,6 +144,22 @@ impl VmRecord {
         self.inherited = InheritedIdentity { uuid, root_serial };
     }
 
+    /// Changes the instance ID if the disks that were saved with `identity` expect other MAC or static addresses
+    /// than the VM has. cloud-init then writes the guest's network configuration again.
+    pub fn renew_instance_id_if_readdressed(&mut self, identity: &Identity) {
+        let is_readdressed = |port: &Port| {
+            let saved = identity.nics.iter().find(|saved| saved.matches(port));
+            saved.is_some_and(|saved| {
+                let has_other_static_address =
+                    port.options.bridged.static_ipv4 && saved.address != Some(port.address);
+                saved.mac != port.mac() || has_other_static_address
+            })
+        };
+        if self.ports().iter().any(is_readdressed) {
+            self.updates.guest_data_revision += 1;
+        }
+    }
+
     /// Whether one of the VM's disks has this serial number.
     pub fn has_serial(&self, serial: &str) -> bool {
         self.inherited.root_serial.as_deref() == Some(serial)

@@ -378,9 +378,11 @@ impl<'a> AdoptionPlan<'a> {
         self.change.guards.push(unchanged(&networks_key, stored.revision));
         let project_networks = &mut stored.value.networks;
 
+        // A network that is marked for deletion may share its subnet with its replacement.
         let overlapping = project_networks
             .iter()
-            .find(|(_, network)| network.subnet.overlaps(former.subnet));
+            .filter(|(_, network)| network.subnet.overlaps(former.subnet))
+            .max_by_key(|(_, network)| (network.number == former.number, network.created_at_ms));
         if let Some((name, network)) = overlapping {
             if !network.subnet.includes(former.subnet) {
                 return Err(clash_error(format!(

@@ -171,6 +171,7 @@ impl AdoptionPlan<'_> {
             // run again. The id is built from the guest's UUID and the guest data revision.
             vm.inherited = old.inherited.clone();
             vm.updates.guest_data_revision = old.updates.guest_data_revision;
+            vm.renew_instance_id_if_readdressed(&old.identity());
             main_resource = Some((*vm.id.as_uuid(), name));
             vms.insert(vm.id, (before, vm));
         }

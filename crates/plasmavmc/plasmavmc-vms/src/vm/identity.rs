@@ -27,6 +27,7 @@ pub async fn restore(
     let mut nics = identity.nics.clone();
     nics.retain(|nic| nic.index > 0 || stays_off);
     restore_nics(app, scope, after, &nics).await?;
+    after.renew_instance_id_if_readdressed(identity);
 
     // The node of an active VM must replace each changed NIC, and does so when the port has a new `serial`.
     // The old port is kept as retired, so that its addresses stay claimed until then.

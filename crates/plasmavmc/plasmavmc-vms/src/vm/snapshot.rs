@@ -381,7 +381,15 @@ pub(crate) async fn plan_rollback(
         Some(record) => (record.config, record.identity),
         None => (old.config(), None),
     };
-    let saved_identity = saved_identity.unwrap_or_else(|| old.identity_with(&config));
+    let mut saved_identity = saved_identity.unwrap_or_else(|| old.identity_with(&config));
+    // The VM keeps its primary address, whether it is running or not. A static address is never restored,
+    // and its saved value shows whether the guest must be reconfigured.
+    let primary = old.primary_port();
+    if let Some(saved) = saved_identity.nics.iter_mut().find(|nic| nic.index == 0)
+        && !primary.options.bridged.static_ipv4
+    {
+        saved.address = Some(primary.address);
+    }
     // Disks never shrink.
     config.disk_bytes = old.resources.disk_bytes;
     let (mut vm, write_set) = update::reconfigure(app, scope, before, &config).await?;

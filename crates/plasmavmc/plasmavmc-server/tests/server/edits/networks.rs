@@ -167,3 +167,49 @@ async fn no_vm_is_given_the_gateway_of_a_widened_subnet() {
     }
     play(&rest, &format!("429 {} => no free address", create(12))).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rollback_keeps_the_primary_address_and_leaves_the_guest_reachable() {
+    let rest = start().await;
+    let script = r#"
+        202 POST vms {"name": "a", "image": "tiny", "nics": [{"index": 0, "address": "10.77.0.5"}]}
+        202 POST vms/a/snapshots {"name": "before"}
+        202 PATCH vms/a/nics/0 {"address": "10.77.0.7", "mac": "02:00:00:00:00:07"}
+        202 POST vms/a/reboot {}
+        202 POST vms/a/snapshots/before/rollback"#;
+    rest.run(script.trim()).await;
+    // The restored disk expects the old MAC address, so cloud-init must run again.
+    let running = spec(&rest, "a");
+    assert_eq!(running.guest_data_revision, 1);
+    let nic = running.nic.unwrap();
+    assert_eq!([nic.address, nic.mac], ["10.77.0.7", "02:00:00:00:00:07"]);
+
+    // A stopped VM gets its old MAC address back instead.
+    rest.run("202 POST vms/a/stop {}\n202 POST vms/a/snapshots/before/rollback")
+        .await;
+    let stopped = spec(&rest, "a");
+    assert_eq!(stopped.guest_data_revision, 0);
+    let nic = stopped.nic.unwrap();
+    assert_eq!([nic.address, nic.mac], ["10.77.0.7", "52:54:0a:4d:00:05"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_network_that_is_marked_for_deletion_is_told_from_its_replacement() {
+    let rest = start().await;
+    let script = r#"
+        200 POST networks {"name": "net-1", "subnet": "10.0.1.0/24"}
+        202 POST vms {"name": "a", "image": "tiny", "network": "net-1"}
+        200 PATCH networks/net-1 {"subnet": "10.0.0.0/23"}
+        204 DELETE networks/net-1?when_unused=true
+        200 POST networks {"name": "net-1", "subnet": "10.0.0.0/23"}
+        409 POST networks {"name": "net-2", "subnet": "10.0.0.0/23"}
+        204 DELETE networks/net-1?when_unused=true
+        200 POST networks {"name": "net-2", "subnet": "10.0.0.0/23"}
+        202 POST vms {"name": "b", "image": "tiny", "network": "net-2"}
+        202 DELETE vms/b"#;
+    rest.run(script.trim()).await;
+    let item = get(&rest, "trash").await["items"][0]["id"].clone();
+    rest.run(&format!("200 POST trash/{}/restore {{}}", item.as_str().unwrap()))
+        .await;
+    assert_eq!(get(&rest, "vms/b").await["network"], "net-2");
+}
