@@ -28,6 +28,8 @@ pub(super) enum Action {
     Restore,
     /// Restore a backup in place
     Overwrite,
+    /// Replace the root disk with a new one from the image
+    Rebuild,
     /// Create an image from the root disk
     Image,
     /// Export the VM, and import the result as a new one
@@ -104,6 +106,7 @@ impl Action {
             VerifyBackup => ("POST", "backups/{backup}/verify"),
             DeleteBackup => ("DELETE", "backups/{backup}"),
             Restore | Overwrite => ("POST", "backups/{backup}/restore"),
+            Rebuild => ("POST", "vms/{vm}/rebuild"),
             Image => ("POST", "images"),
             Export => ("GET", "vms/{vm}/export"),
             Grow | Rename => ("PATCH", "vms/{vm}"),
@@ -148,8 +151,8 @@ impl Action {
         if matches!(earlier, Download | Image | Export) {
             return self.is_power();
         }
-        // Restoring the disks in place restarts the guest, which supersedes an earlier power request.
-        if matches!(self, Rollback | Overwrite) {
+        // Replacing the disks restarts the guest, which supersedes an earlier power request.
+        if matches!(self, Rollback | Overwrite | Rebuild) {
             return earlier.is_power();
         }
         // A power request or a deletion supersedes an earlier power request, and may interrupt a move.
@@ -219,8 +222,9 @@ mod tests {
         ("PUT vms/{vm}/file", "needs a guest agent; to the cluster it is a write by the guest"),
         ("PUT vms/{vm}/cdroms/{drive}", "a CD is read-only, and the guest has no driver to check it"),
         ("DELETE vms/{vm}/cdroms/{drive}", "a CD is read-only, and the guest has no driver to check it"),
-        ("PATCH volumes/{volume}", "sets only deletion protection, which no node sees"),
-        ("PATCH vms/{vm}/nics/{index}", "changes only the node's filters and rate limits, as `secure` does"),
+        ("PATCH volumes/{volume}", "sets only the name, labels and deletion protection, which no node sees"),
+        ("PATCH vms/{vm}/snapshots/{snapshot}", "sets only labels, which no node sees"),
+        ("PATCH vms/{vm}/nics/{index}", "changes the node's filters, as `secure` does, or the addresses for the next boot"),
     ];
 
     /// Returns every route of the OpenAPI document as `METHOD path`, without the project's path prefix.

@@ -166,6 +166,7 @@ impl Project<'_> {
         self.check_node(results, node)?;
         self.check_contents()?;
         self.check_images_and_exports(results, &root_disks)?;
+        self.check_and_delete_lost_snapshots()?;
         self.check_snapshots(results)?;
         self.check_backups(results)
     }
@@ -236,6 +237,22 @@ impl Project<'_> {
         expected.check(&download(&self.api, image)?, "an image")?;
         self.purge("volumes", image)?;
         self.api.delete(&format!("images/{image}"))?;
+        Ok(())
+    }
+
+    fn check_and_delete_lost_snapshots(&mut self) -> Result<()> {
+        if self.model.vm.is_deleted {
+            return Ok(());
+        }
+        for name in std::mem::take(&mut self.model.vm.lost_snapshots) {
+            let path = format!("vms/{}/snapshots/{name}", self.model.vm.name);
+            let snapshot = self.api.get(&path)?;
+            ensure!(
+                snapshot["state"] == "lost",
+                "a snapshot has outlived its disk: {snapshot}"
+            );
+            self.wait_for_success(&self.api.delete(&path)?)?;
+        }
         Ok(())
     }
 

@@ -87,12 +87,16 @@ pub(super) struct Vm {
     /// The volume that was deleted last, which `UndeleteVolume` restores.
     pub(super) deleted_volume: Option<Volume>,
     pub(super) snapshots: Vec<RestorePoint>,
+    /// The names of the snapshots that a rebuild has lost, until a check has seen and deleted them.
+    pub(super) lost_snapshots: Vec<String>,
     pub(super) backups: Vec<RestorePoint>,
 }
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Model {
     pub(super) storage: Storage,
+    /// The contents of a new root disk.
+    image: Disk,
     /// The VM that actions apply to.
     pub(super) vm: Vm,
     /// Clones and restored VMs.
@@ -236,6 +240,7 @@ impl Model {
         vm.boot();
         Model {
             storage,
+            image: image.clone(),
             vm,
             ..Model::default()
         }
@@ -343,7 +348,7 @@ impl Model {
             Resume => vm.power == Power::Paused,
             Rescue => !vm.is_rescue,
             Unrescue => vm.is_rescue,
-            Migrate => !vm.is_rescue,
+            Migrate | Rebuild => !vm.is_rescue,
             RunReplication | Unreplicate => vm.is_replicated,
             DeleteSnapshot | Rollback | CloneSnapshot => {
                 vm.snapshots.iter().any(|saved| saved.name == request.snapshot)
@@ -455,6 +460,12 @@ impl Model {
             Overwrite => {
                 let backup = find_restore_point(&vm.backups, &request.backup)?;
                 self.revert(backup);
+            }
+            Rebuild => {
+                vm.restart_if_on();
+                vm.root.replace(&self.image);
+                let lost = vm.snapshots.drain(..).map(|snapshot| snapshot.name);
+                vm.lost_snapshots.extend(lost);
             }
             Clone => self.add_copy(new_name, self.vm.restore_point(new_name)),
             CloneSnapshot => {

@@ -245,7 +245,7 @@ impl Project<'_> {
         match request.action {
             Stop | Reboot | Migrate | VerifyBackup | Undelete | UndeleteVolume => json!({}),
             ForceStop => json!({ "force": true }),
-            Rescue => json!({ "image": IMAGE }),
+            Rescue | Rebuild => json!({ "image": IMAGE }),
             Snapshot | Restore | Rename => json!({ "name": name }),
             Clone => json!({ "name": name, "start": false }),
             CloneSnapshot => json!({ "name": name, "start": false, "snapshot": request.snapshot }),
