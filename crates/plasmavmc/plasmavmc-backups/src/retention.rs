@@ -54,8 +54,10 @@ impl RestoreHold {
 /// The properties of a backup that retention decides on.
 pub(super) struct Candidate<'a> {
     created_at_ms: i64,
-    /// The items of which this is a good backup: file names, or one of the markers below.
+    /// The items of which this is a good backup: file names, serial numbers of volumes, or the markers below.
     items: Vec<&'a str>,
+    /// The names that the items have in backups of older releases, which lack serial numbers.
+    aliases: Vec<&'a str>,
     /// Name prefixes for which this backup is complete. An item that has such a prefix and is missing from
     /// the backup no longer existed, so its older backups need not be kept.
     covered_prefixes: &'static [&'static str],
@@ -83,6 +85,7 @@ impl<'a> Candidate<'a> {
         let mut candidate = Self {
             created_at_ms: metadata.created_at_ms,
             items: Vec::new(),
+            aliases: Vec::new(),
             covered_prefixes: &[],
         };
         let is_intact = metadata
@@ -118,9 +121,11 @@ impl<'a> Candidate<'a> {
             .iter()
             .any(|(_, metadata)| boot_test_result(metadata) == Some(false));
         let candidates = backups.iter().map(|(backup, metadata)| {
-            let mut items = file_names(backup);
-            items.retain(|name| name.starts_with(VOLUME_PREFIX) || name.starts_with(STATE_PREFIX));
-            items.retain(|name| !is_renamed_later(name, metadata, backups));
+            let mut files = file_names(backup);
+            files.retain(|name| name.starts_with(VOLUME_PREFIX) || name.starts_with(STATE_PREFIX));
+            // A volume can be renamed, and another can take its name. Its serial number stays.
+            let serial = |file: &str| metadata.serial_of(file.strip_prefix(VOLUME_PREFIX)?);
+            let mut items = Vec::from_iter(files.iter().map(|file| serial(file).unwrap_or(file)));
             if any_boot_test_failed && let Some(has_passed) = boot_test_result(metadata) {
                 // Also keep the last tested backup, as evidence of the result.
                 items.push(BOOT_TESTED_MARKER);
@@ -131,28 +136,12 @@ impl<'a> Candidate<'a> {
             Self {
                 created_at_ms: metadata.created_at_ms,
                 items,
+                aliases: files,
                 covered_prefixes: &[],
             }
         });
         candidates.collect()
     }
-}
-
-/// Whether a newer one of `backups` holds the volume in `file` under another name.
-fn is_renamed_later(file: &str, metadata: &Metadata, backups: &[(Manifest, Metadata)]) -> bool {
-    fn serial_in<'a>(metadata: &'a Metadata, file: &str) -> Option<&'a str> {
-        metadata.serial_of(file.strip_prefix(VOLUME_PREFIX)?)
-    }
-    let Some(serial) = serial_in(metadata, file) else {
-        return false;
-    };
-    let mut newer = backups
-        .iter()
-        .filter(|(_, other)| other.created_at_ms > metadata.created_at_ms);
-    newer.any(|(backup, other)| {
-        let mut files = backup.files.iter();
-        files.any(|other_file| other_file.name != file && serial_in(other, &other_file.name) == Some(serial))
-    })
 }
 
 /// Returns the indexes of the backups to delete. Backups that a wrong clock has dated in the future are kept,
@@ -185,7 +174,7 @@ pub(super) fn expired(backups: &[Candidate<'_>], retention: Retention, now_ms: i
         if expired_ranks.contains(&rank) && !is_last_copy_of_an_item {
             expired.push(index);
         }
-        newer_items.extend(backup.items.iter().copied());
+        newer_items.extend(backup.items.iter().chain(&backup.aliases).copied());
         newer_prefixes.extend(backup.covered_prefixes);
     }
     expired

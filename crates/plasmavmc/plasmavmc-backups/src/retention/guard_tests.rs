@@ -88,7 +88,7 @@ fn a_restore_holds_older_backups_until_that_same_restore_is_confirmed() {
 }
 
 #[test]
-fn a_renamed_volume_is_not_kept_under_its_old_name() {
+fn a_volume_is_known_by_its_serial_number_and_not_by_its_name() {
     let with_serial = |name: &str, serial: &str, created_at_ms: i64| {
         let (manifest, mut metadata) = backup(&format!("volume/{name}"), created_at_ms);
         let identity = json!({"uuid": metadata.vm_id, "revision": 0, "serials": {name: serial}, "nics": []});
@@ -96,13 +96,17 @@ fn a_renamed_volume_is_not_kept_under_its_old_name() {
         (manifest, metadata)
     };
     let backups = [
-        with_serial("gone", "1", 0),
-        with_serial("old", "2", 1),
-        with_serial("new", "2", 2),
+        backup("volume/data", 0),
+        with_serial("data", "1", 1),
+        with_serial("next", "2", 2),
+        with_serial("data", "2", 3),
     ];
     let keep_one = Retention {
         last: 1,
         ..Retention::default()
     };
-    assert_eq!(expired(&Candidate::from_vm_backups(&backups), keep_one, 9), [1]);
+    assert_eq!(
+        expired(&Candidate::from_vm_backups(&backups), keep_one, 9),
+        [2, 0]
+    );
 }
