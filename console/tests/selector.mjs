@@ -29,6 +29,8 @@ test('a search has words and selectors', () => {
     assert(!matchesSelector(selector, { ...labels, ...change }), JSON.stringify(change));
   }
   assert.equal(parseSearch('web env!=').invalid, 'env!=');
+  assert.equal(parseSearch('team!=front end').invalid, 'team!=front');
+  assert.equal(parseSearch('web team!="front end" db env!=test tier=db').invalid, undefined);
   assert.equal(parseSearch('a in (p,"x) y")').selector[0].values[1], 'x) y');
   // An ambiguous pattern would not finish this.
   assert.equal(parseSelector(`a in (${'x ,'.repeat(200)}`), undefined);

@@ -167,7 +167,8 @@ function LoadedTable<T>({ rows, searchable = true, toolbar, empty, ...props }: T
             icon={SearchX}
             title={`No ${label} match`}
             description={
-              invalid && `“${invalid}” is not a label selector. Use key=value, key!=value, !key or key in (a,b).`
+              invalid &&
+              `Cannot select by “${invalid}”. Use key=value, key!=value, !key or key in (a,b), and quote a value that has a space.`
             }
             action={<Button onClick={reset}>Clear search and filters</Button>}
           />

@@ -51,14 +51,20 @@ export function matchesSelector(selector: Requirement[], labels: Record<string, 
 /** A term ends at a space, unless that is quoted or beside an operator or a comma. */
 const TERM = new RegExp(String.raw`(?:${QUOTED}|\s+(?:not)?in\s*\((?:${QUOTED}|[^)])*\)?|\s*(?:!=|==?|,)\s*|\S)+`, 'g');
 const IS_SELECTOR = /^!|=|\s(?:not)?in\s*\(/;
+/** In `team!=front end`, the word would select exactly the rows that were meant to be excluded. */
+const ENDS_IN_EXCLUDED_WORD = /!=[^",]*$/;
 
 /** Splits a search into words to find in the text, and a selector. `invalid` is a term that is no valid selector. */
 export function parseSearch(search: string): { words: string[]; selector: Requirement[]; invalid?: string } {
   const terms = search.match(TERM) ?? [];
   const selectors = terms.filter((term) => IS_SELECTOR.test(term));
+  const unquoted = terms.find((term, index) => {
+    const next = terms[index + 1];
+    return ENDS_IN_EXCLUDED_WORD.test(term) && next !== undefined && !IS_SELECTOR.test(next);
+  });
   return {
     words: terms.filter((term) => !IS_SELECTOR.test(term)),
     selector: selectors.flatMap((term) => parseSelector(term) ?? []),
-    invalid: selectors.find((term) => !parseSelector(term)),
+    invalid: selectors.find((term) => !parseSelector(term)) ?? unquoted,
   };
 }

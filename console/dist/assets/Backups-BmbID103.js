@@ -1,1 +1,0 @@
-export{t as Backups}from"./Backups-BoqC2_WK.js";

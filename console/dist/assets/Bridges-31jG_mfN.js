@@ -1,1 +1,0 @@
-export{t as BridgePage}from"./Bridges-BTQI-rHE.js";

@@ -1,0 +1,1 @@
+export{t as BridgePage}from"./Bridges-BsM4WA4v.js";

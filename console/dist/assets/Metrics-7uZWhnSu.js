@@ -1,0 +1,1 @@
+export{t as Metrics}from"./Metrics-Bq7MiQVV.js";

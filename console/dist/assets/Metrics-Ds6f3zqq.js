@@ -1,1 +1,0 @@
-export{t as Metrics}from"./Metrics-CGYFoWY8.js";

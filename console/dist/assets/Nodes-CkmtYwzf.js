@@ -1,1 +1,0 @@
-export{r as Nodes}from"./Nodes-C_j0KJNn.js";

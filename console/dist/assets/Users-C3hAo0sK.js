@@ -1,1 +1,0 @@
-export{t as Users}from"./Users-DULT2cjy.js";

@@ -1,0 +1,1 @@
+export{t as Users}from"./Users-Cp_IYyF1.js";
