@@ -193,16 +193,17 @@ impl VmTable {
             }
         }
         state.entries.insert(id.clone(), entry.clone());
-        state.assigned_ms.insert(id.clone(), fencing::boot_ms());
+        let is_first_since_start = state.assigned_ms.insert(id.clone(), fencing::boot_ms()).is_none();
 
-        // Pass the assignment to the VM's task. The task is woken only if the assignment has changed.
+        // Pass the assignment to the VM's task. The task is woken if the assignment has changed, or if it may
+        // have waited for the control plane to confirm the one in the journal.
         let Some(handle) = state.handles.get(&id) else {
             return Ok(Some(state.open_mailbox(id, assignment, entry)));
         };
         handle.desired.send_if_modified(|current| {
             let differs = *current != assignment;
             *current = assignment;
-            differs
+            differs || is_first_since_start
         });
         Ok(None)
     }

@@ -16,7 +16,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hearth_service::tasks::{Kind, Tasks};
 use plasmavmc_client::agent::exec_report;
@@ -24,6 +24,7 @@ use plasmavmc_hypervisor::{AgentChannel, GuestAgent, GuestAgentError, GuestProbe
 use tokio::sync::{MappedMutexGuard, Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 
+use crate::usage::CpuWait;
 pub(crate) use calls::serve;
 use freeze::FreezeState;
 pub(crate) use freeze::{Consistency, Freeze};
@@ -74,6 +75,7 @@ pub(crate) struct Guest {
     pub(crate) id: MachineId,
     pub(crate) pid: u32,
     state: Mutex<State>,
+    cpu_wait: Mutex<CpuWait>,
     /// The client for the guest agent, which is created on first use.
     agent: tokio::sync::Mutex<Option<GuestAgent>>,
     /// Limits the number of concurrent calls from the control plane.
@@ -90,6 +92,7 @@ pub(crate) struct Guest {
 #[derive(Debug, Default)]
 struct State {
     probe: GuestProbe,
+    probed_at: Option<Instant>,
     /// The vCPU count and the memory size in bytes.
     size: Option<(u32, u64)>,
     freeze: FreezeState,
@@ -121,6 +124,7 @@ impl Guests {
             id: id.clone(),
             pid,
             state: Mutex::default(),
+            cpu_wait: Mutex::default(),
             agent: tokio::sync::Mutex::default(),
             calls: Arc::new(Semaphore::new(MAX_CALLS)),
             wake: Notify::new(),
@@ -158,6 +162,15 @@ impl Guest {
         lock(&self.state).probe.clone()
     }
 
+    pub(crate) fn is_probe_younger_than(&self, age: Duration) -> bool {
+        let probed_at = lock(&self.state).probed_at;
+        probed_at.is_some_and(|probed_at| probed_at.elapsed() < age)
+    }
+
+    pub(crate) fn cpu_wait(&self) -> MutexGuard<'_, CpuWait> {
+        lock(&self.cpu_wait)
+    }
+
     /// Returns the vCPU count and memory size that the guest currently runs with, excluding pending changes.
     pub(crate) fn size(&self) -> Option<(u32, u64)> {
         lock(&self.state).size
@@ -170,6 +183,7 @@ impl Guest {
     /// Records a new observation from the VM's task.
     pub(crate) fn update(&self, probe: GuestProbe) {
         let mut state = lock(&self.state);
+        state.probed_at = Some(Instant::now());
         let previous = std::mem::replace(&mut state.probe, probe.clone());
         let was_open = matches!(previous.channel, AgentChannel::Open(_));
         let is_open = matches!(probe.channel, AgentChannel::Open(_));

@@ -29,18 +29,6 @@ pub(super) fn resident_bytes(pid: u32) -> Option<u64> {
     parse_kib(&status, "VmRSS:").map(|kib| kib << 10)
 }
 
-/// Returns how long the threads of a process have waited for a CPU. Threads that have ended no longer count.
-pub(super) fn cpu_wait_ms(pid: u32) -> Option<u64> {
-    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).ok()?;
-    let waits_ns = threads.flatten().filter_map(|thread| {
-        // The columns are the time on a CPU, the time in a run queue, and the number of time slices.
-        let statistics = std::fs::read_to_string(thread.path().join("schedstat")).ok()?;
-        statistics.split_whitespace().nth(1)?.parse::<u64>().ok()
-    });
-    let total_ns = waits_ns.reduce(u64::saturating_add)?;
-    Some(total_ns / 1_000_000)
-}
-
 /// Whether a device is physical. Partitions, bridges and taps would count the same bytes a second time.
 fn is_hardware(sysfs_dir: &str, name: &str) -> bool {
     Path::new(&format!("/sys/{sysfs_dir}/{name}/device")).exists()

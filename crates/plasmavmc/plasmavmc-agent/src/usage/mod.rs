@@ -1,5 +1,6 @@
 //! Measures the resource usage of this node and its VMs, and records its history.
 
+mod cpu_wait;
 mod history;
 mod host;
 
@@ -14,21 +15,38 @@ use tokio::time::MissedTickBehavior;
 
 use self::history::MetricValues;
 use crate::node::Node;
+pub(crate) use cpu_wait::CpuWait;
 pub(crate) use history::History;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
+/// An older measurement is not reported as current.
+const MAX_AGE: Duration = Duration::from_secs(30);
 
 /// The latest sample by VM id. The node's own sample has the empty id.
 #[derive(Debug, Default)]
-pub(crate) struct LatestSamples(Mutex<BTreeMap<String, UsagePoint>>);
+pub(crate) struct LatestSamples(Mutex<Samples>);
+
+#[derive(Debug, Default)]
+struct Samples {
+    taken_at: Option<Instant>,
+    by_vm: BTreeMap<String, UsagePoint>,
+}
 
 impl LatestSamples {
     pub(crate) fn get<Map: FromIterator<(String, UsagePoint)>>(&self) -> Map {
         let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        samples.clone().into_iter().collect()
+        // The sampler can hang on a failing disk.
+        let is_current = samples
+            .taken_at
+            .is_some_and(|taken_at| taken_at.elapsed() < MAX_AGE);
+        samples.by_vm.clone().into_iter().filter(|_| is_current).collect()
     }
 
-    fn set(&self, samples: BTreeMap<String, UsagePoint>) {
+    fn set(&self, by_vm: BTreeMap<String, UsagePoint>, taken_at: Instant) {
+        let samples = Samples {
+            taken_at: Some(taken_at),
+            by_vm,
+        };
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = samples;
     }
 }
@@ -52,7 +70,10 @@ fn vm_counters(node: &Node, id: &MachineId) -> Option<UsageCounters> {
     let guest = node.guests.get(id).ok()?;
     let spec = node.vms.spec(id)?;
     let probe = guest.probe();
-    let disks = probe.disks;
+    // A VM's task does not probe during a long step, such as a disk move. Unchanged counters would show an idle
+    // disk.
+    let disks = probe.disks.filter(|_| guest.is_probe_younger_than(MAX_AGE));
+    let cpu_wait_ms = guest.cpu_wait().read_ms(guest.pid);
     let host_memory_bytes = host::resident_bytes(guest.pid);
     let (vcpus, memory_bytes) = guest.size().unwrap_or((spec.vcpus, spec.memory_bytes));
     // Traffic is counted only on tap devices. A node has them, like the firewall, unless it uses QEMU's
@@ -77,7 +98,7 @@ fn vm_counters(node: &Node, id: &MachineId) -> Option<UsageCounters> {
         storage_used_bytes: None,
         storage_total_bytes: None,
         host_memory_bytes,
-        cpu_wait_ms: host::cpu_wait_ms(guest.pid),
+        cpu_wait_ms,
     })
 }
 
@@ -137,7 +158,7 @@ impl Sampler {
             latest.insert(usage.vm_id.clone(), history::wire_point(now_s, &point));
             next.last.insert(usage.vm_id, (now, current));
         }
-        node.latest_usage.set(latest);
+        node.latest_usage.set(latest, now);
         next
     }
 }
@@ -159,6 +180,16 @@ fn history_point(current: &MetricValues, last: Option<(Duration, &MetricValues)>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_old_sample_is_not_current() {
+        let latest = LatestSamples::default();
+        let samples = BTreeMap::from([(String::new(), UsagePoint::default())]);
+        latest.set(samples.clone(), Instant::now());
+        assert_eq!(latest.get::<BTreeMap<_, _>>(), samples);
+        latest.set(samples, Instant::now().checked_sub(MAX_AGE).unwrap());
+        assert_eq!(latest.get::<Vec<_>>(), []);
+    }
 
     #[test]
     fn counters_become_rates_and_a_restart_is_a_gap() {
