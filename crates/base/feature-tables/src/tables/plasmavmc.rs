@@ -88,6 +88,8 @@ pub(super) const TABLE: &[Feature] = &[
             "plasmavmc-client::VmUpdate.data_disks",
             "plasmavmc-client::VmUpdate.groups",
             "plasmavmc-client::VmUpdate.node_selector",
+            "plasmavmc-store::SavedNic.static_ipv4",
+            "plasmavmc-store::SavedNic.static_ipv6",
         ],
     },
     Feature {

@@ -4,7 +4,7 @@
 //! inherited them from the original.
 
 use std::collections::BTreeMap;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use hearth_service::error::ApiError;
 use hearth_types::{Name, VmId, VolumeId};
@@ -48,9 +48,22 @@ pub struct SavedNic {
     /// `None` if the LAN's DHCP server assigns the address. The IPv6 address is derived from this one.
     pub address: Option<Ipv4Addr>,
     pub mac: MacAddress,
+    /// Whether `address` is written into the guest's network configuration. Older releases did not save this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub static_ipv4: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub static_ipv6: Option<Ipv6Addr>,
 }
 
 impl SavedNic {
+    /// Whether the guest's saved network configuration is known not to fit `port`.
+    fn is_outdated_for(&self, port: &Port) -> bool {
+        let present = &port.options.bridged;
+        let has_other_ipv4 = (self.static_ipv4 || present.static_ipv4) && self.address != Some(port.address);
+        let has_other_ipv6 = self.static_ipv6.is_some() && self.static_ipv6 != present.static_ipv6;
+        self.mac != port.mac() || has_other_ipv4 || has_other_ipv6
+    }
+
     pub fn is_in_network_of(&self, port: &Port) -> bool {
         self.network.as_ref() == port.network.as_ref().map(|network| &network.name)
     }
@@ -100,6 +113,8 @@ impl VmRecord {
                 Some(port.address)
             },
             mac: port.mac(),
+            static_ipv4: port.options.bridged.static_ipv4,
+            static_ipv6: port.options.bridged.static_ipv6,
             network: port.network.map(|network| network.name),
         });
         Identity {
@@ -149,11 +164,7 @@ impl VmRecord {
     pub fn renew_instance_id_if_readdressed(&mut self, identity: &Identity) {
         let is_readdressed = |port: &Port| {
             let saved = identity.nics.iter().find(|saved| saved.matches(port));
-            saved.is_some_and(|saved| {
-                let has_other_static_address =
-                    port.options.bridged.static_ipv4 && saved.address != Some(port.address);
-                saved.mac != port.mac() || has_other_static_address
-            })
+            saved.is_some_and(|saved| saved.is_outdated_for(port))
         };
         if self.ports().iter().any(is_readdressed) {
             self.updates.guest_data_revision += 1;
@@ -180,4 +191,31 @@ pub async fn is_in_use(store: &Store, uuid: VmId) -> Result<bool, ApiError> {
         .iter()
         .map(|vm| &vm.value)
         .any(|vm| vm.guest_uuid() == uuid && vm.desired != Desired::Deleted))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_saved_static_address_does_not_fit_a_port_without_it() {
+        let port = Port {
+            index: 0,
+            network: None,
+            address: Ipv4Addr::new(10, 77, 0, 5),
+            security_groups: Default::default(),
+            options: Default::default(),
+        };
+        let saved = |static_ipv4: bool, static_ipv6: Option<Ipv6Addr>| SavedNic {
+            index: 0,
+            network: None,
+            address: Some(Ipv4Addr::new(192, 0, 2, 9)),
+            mac: port.mac(),
+            static_ipv4,
+            static_ipv6,
+        };
+        assert!(!saved(false, None).is_outdated_for(&port));
+        assert!(saved(true, None).is_outdated_for(&port));
+        assert!(saved(false, "fd00::9".parse().ok()).is_outdated_for(&port));
+    }
 }

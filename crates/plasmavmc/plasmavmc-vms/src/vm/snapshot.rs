@@ -382,10 +382,11 @@ pub(crate) async fn plan_rollback(
         None => (old.config(), None),
     };
     let mut saved_identity = saved_identity.unwrap_or_else(|| old.identity_with(&config));
-    // The VM keeps its primary address, whether it is running or not. A static address is never restored,
-    // and its saved value shows whether the guest must be reconfigured.
+    // The VM keeps its primary address, whether it is running or not. A saved static address stays, because it
+    // shows whether the guest must be reconfigured.
     let primary = old.primary_port();
     if let Some(saved) = saved_identity.nics.iter_mut().find(|nic| nic.index == 0)
+        && !saved.static_ipv4
         && !primary.options.bridged.static_ipv4
     {
         saved.address = Some(primary.address);

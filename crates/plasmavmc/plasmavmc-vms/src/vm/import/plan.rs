@@ -334,6 +334,8 @@ impl ImportPlan {
                 network,
                 address: None,
                 mac,
+                static_ipv4: false,
+                static_ipv6: None,
             });
         } else {
             request.mac = Some(mac.to_string());
