@@ -24,7 +24,8 @@ pub(super) async fn run(env: &Env, args: Inventory) -> Result<()> {
         args.projects,
         async |client, project| {
             let no_limit = usize::MAX;
-            client.all_vm_details(project, no_limit).await
+            let vms = client.all_vm_details(project, no_limit).await?;
+            Ok(vms.into_iter().map(VmDetails::with_addresses_in_use).collect())
         },
     )
     .await?;

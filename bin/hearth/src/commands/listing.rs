@@ -75,7 +75,10 @@ pub(super) async fn fetch<C: ListClient, T, E: Into<anyhow::Error>>(
     options: &ListOptions,
     list: impl AsyncFn(&C) -> Result<T, E>,
 ) -> Result<T> {
-    let result = list(&client.selecting(options.clone())).await.map_err(Into::into);
+    // Usage changes between two pages, so the server's order could skip or repeat an item.
+    let mut sent = options.clone();
+    sent.sort.take_if(|field| field.starts_with("usage."));
+    let result = list(&client.selecting(sent)).await.map_err(Into::into);
     match result {
         Err(error) if *options != ListOptions::default() && predates_list_options(client, &error).await => {
             list(client).await.map_err(Into::into)

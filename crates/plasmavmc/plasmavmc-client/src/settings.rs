@@ -337,6 +337,31 @@ pub struct VmDetails {
     pub usage: Option<crate::current_usage::CurrentUsage>,
 }
 
+impl VmDetails {
+    /// Returns the VM with the networks and IPv4 addresses that its guest uses now, in place of pending ones.
+    #[must_use]
+    pub fn with_addresses_in_use(mut self) -> Self {
+        for nic in &mut self.nics {
+            let in_use = |name: &str| {
+                let field = format!("nics.{}.{name}", nic.index);
+                let change = self.pending.iter().find(|change| change.field == field)?;
+                Some(change.current.as_str())
+            };
+            if let Some(network) = in_use("network") {
+                nic.network = network.map(str::to_owned);
+            }
+            if let Some(address) = in_use("address") {
+                nic.address = address.and_then(|address| address.parse().ok());
+            }
+            if nic.index == 0 && (in_use("network").is_some() || in_use("address").is_some()) {
+                self.vm.network.clone_from(&nic.network);
+                self.vm.address = nic.address.map(Into::into);
+            }
+        }
+        self
+    }
+}
+
 /// A floating IP that is attached to a VM.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]

@@ -37,7 +37,10 @@ pub async fn targets(
     let mut page = Pagination::default().default_limit(MAX_PAGE_SIZE);
     loop {
         let (vms, next_page_token) = vm::list(app, ctx, project, &page, &selector).await?;
-        targets.extend(vms.iter().filter_map(|vm| target(vm, port)));
+        targets.extend(
+            vms.into_iter()
+                .filter_map(|vm| target(&vm.with_addresses_in_use(), port)),
+        );
         if next_page_token.is_none() {
             return Ok(targets);
         }

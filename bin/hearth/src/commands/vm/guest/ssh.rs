@@ -60,7 +60,8 @@ pub(super) async fn run(
         Some((user, name)) => (Some(user), name),
         None => (None, target),
     };
-    let vm = client.get_vm(project, &parse_vm_name(name)?).await?;
+    let details = client.get_vm_details(project, &parse_vm_name(name)?).await?;
+    let vm = details.with_addresses_in_use().vm;
     let address = match vm.address {
         Some(address) if vm.state == VmState::Running => address,
         _ => {

@@ -48,6 +48,8 @@ async fn a_running_guest_keeps_its_address_until_it_boots() {
         vm["pending"],
         json!([{"field": "nics.0.address", "current": "10.77.0.5", "desired": "10.77.0.7"}])
     );
+    let targets = get(&rest, "scrape-targets").await;
+    assert_eq!(targets[0]["targets"], json!(["10.77.0.5:9100"]));
     let before = spec(&rest, "a");
     assert_eq!(before.nic.as_ref().unwrap().address, "10.77.0.5");
     assert!(before.security_groups[0].ends_with("/web"));
