@@ -581,6 +581,11 @@ func (c *Client) CreateFloatingIP(ctx context.Context, project string, body Floa
 	return call[FloatingIp](ctx, c, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "floating-ips"}, hasDryRun: true, body: body})
 }
 
+// ListFloatingIps calls GET /v1/projects/{project}/floating-ips. It takes [WithPageToken].
+func (c *Client) ListFloatingIps(ctx context.Context, project string, query ...Param) (*FloatingIpList, error) {
+	return call[FloatingIpList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "floating-ips"}, query: query})
+}
+
 // GetFloatingIP calls GET /v1/projects/{project}/floating-ips/{floating_ip}.
 func (c *Client) GetFloatingIP(ctx context.Context, project string, floatingIP string) (*FloatingIp, error) {
 	return call[FloatingIp](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "floating-ips", floatingIP}, hasDryRun: true})
@@ -857,6 +862,7 @@ type DiskMove struct {
 }
 
 type FloatingIp struct {
+	Name        string            `json:"name"`
 	Pool        string            `json:"pool"`
 	Address     string            `json:"address"`
 	Description string            `json:"description"`
@@ -880,6 +886,11 @@ type FloatingIpCreate struct {
 	VM          *string           `json:"vm,omitzero"`
 	NIC         *int64            `json:"nic,omitzero"`
 	Labels      map[string]string `json:"labels,omitzero"`
+}
+
+type FloatingIpList struct {
+	Items         []FloatingIp `json:"items"`
+	NextPageToken *string      `json:"next_page_token,omitzero"`
 }
 
 type FloatingIpUpdate struct {

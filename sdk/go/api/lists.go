@@ -75,3 +75,9 @@ func (c *Client) AllDatabases(ctx context.Context) ([]DatabaseView, error) {
 	return all(func(token Param) (*DatabaseList, error) { return c.ListDatabases(ctx, token) },
 		func(page *DatabaseList) ([]DatabaseView, *string) { return page.Items, page.NextPageToken })
 }
+
+// AllFloatingIPs returns a project's floating IPs.
+func (c *Client) AllFloatingIPs(ctx context.Context, project string) ([]FloatingIp, error) {
+	return all(func(token Param) (*FloatingIpList, error) { return c.ListFloatingIps(ctx, project, token) },
+		func(page *FloatingIpList) ([]FloatingIp, *string) { return page.Items, page.NextPageToken })
+}

@@ -97,6 +97,9 @@ func (f *floatingIP) update(ctx context.Context, s *session, old *floatingIP) er
 	if !differs(f.VM, old.VM) && !differs(f.NIC, old.NIC) {
 		return nil
 	}
+	if !s.IsDryRun() {
+		s.handovers.changedIPs.Store(*f.Project+"/"+f.Name, true)
+	}
 	if f.VM == nil {
 		_, err := s.DetachFloatingIP(ctx, *f.Project, f.Name)
 		return err

@@ -23,6 +23,7 @@ type cluster struct {
 	projectCreated atomic.Pointer[time.Time]
 	apply          apply
 	shutdowns      shutdowns
+	handovers      handovers
 	// Held during a check. The server runs one dry run of a caller at a time, and queues only a few.
 	dryRuns sync.Mutex
 	// Held while the rules of a security group are read and then changed.

@@ -249,6 +249,9 @@ func pendingFields(vm *api.Vm) []string {
 }
 
 func (v *vm) delete(ctx context.Context, s *session) error {
+	if err := s.saveHandover(ctx, *v.Project, v.Name); err != nil {
+		return err
+	}
 	if _, err := s.DeleteVM(ctx, *v.Project, v.Name); err != nil {
 		return err
 	}

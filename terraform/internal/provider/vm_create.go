@@ -14,9 +14,20 @@ var cloneAttribute = conflicting(text(optional, "Name or ID of a VM to clone.", 
 
 func (v *vm) create(ctx context.Context, s *session) error {
 	project := s.project(&v.Project)
+	create := v.createFromDisk
 	if v.Clone != nil {
-		return v.clone(ctx, s)
+		create = v.clone
 	}
+	if err := create(ctx, s); err != nil {
+		return err
+	}
+	s.takeHandover(ctx, project, v.Name)
+	return nil
+}
+
+// createFromDisk creates the VM from an image, a boot volume or an empty disk.
+func (v *vm) createFromDisk(ctx context.Context, s *session) error {
+	project := *v.Project
 	image, err := s.imageName(ctx, project, v.Image)
 	if err != nil {
 		return err

@@ -105,17 +105,18 @@ fn opentofu_waits_for_guests_and_shuts_them_down() -> Result<()> {
         check_cli_values_in(platform, "default", &checks)?;
         platform.hearth("vm exec db -- true").ok()?;
 
-        // Replacing the running VM moves its two volumes and its floating IP to the new VM.
+        // Replacing the running VM moves its volumes, floating IP and port forward to the new VM, although
+        // they refer to it by name.
         let attachments = "volume_attachment.data[0] volume_attachment.data[1]";
         tofu.command("taint hearth_vm.db").ok()?;
-        check_actions(
-            &tofu.converge()?,
-            &[
-                ("replace", "vm.db"),
-                ("replace", attachments),
-                ("update", "floating_ip.db"),
-            ],
-        )?;
+        check_actions(&tofu.converge()?, &[("replace", "vm.db")])?;
+        let checks = [
+            ("volume show data0", "/vm", json!("db")),
+            ("volume show data1", "/vm", json!("db")),
+            ("floating-ip show db", "/vm", json!("db")),
+            ("floating-ip show ports", "/forwards/0/vm", json!("db")),
+        ];
+        check_cli_values_in(platform, "default", &checks)?;
 
         // A paused guest cannot release a disk, so the provider has to shut it down to detach the volumes.
         platform.hearth("vm pause db --wait").ok()?;

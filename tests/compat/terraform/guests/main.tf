@@ -65,7 +65,7 @@ resource "hearth_volume_attachment" "data" {
 
 resource "hearth_ip_pool" "edge" {
   name         = "edge"
-  ranges       = ["203.0.113.8"]
+  ranges       = ["203.0.113.8-203.0.113.9"]
   all_projects = true
 }
 
@@ -73,4 +73,17 @@ resource "hearth_floating_ip" "db" {
   name = "db"
   pool = hearth_ip_pool.edge.id
   vm   = hearth_vm.db.name
+}
+
+resource "hearth_floating_ip" "ports" {
+  name = "ports"
+  pool = hearth_ip_pool.edge.id
+}
+
+resource "hearth_port_forward" "ssh" {
+  floating_ip = hearth_floating_ip.ports.name
+  protocol    = "tcp"
+  port        = 2222
+  target_port = 22
+  vm          = hearth_vm.db.name
 }
