@@ -228,6 +228,7 @@ impl Project<'_> {
         // The running guests have just been checked, so from now on they must keep their memory.
         for vm in self.model.all_vms_mut().filter(|vm| vm.power == Power::Running) {
             vm.expected_restart = ExpectedRestart::No;
+            vm.may_lack_root_disk = false;
         }
         Ok(())
     }
@@ -323,10 +324,15 @@ impl Project<'_> {
         for vm in self.model.vms().filter(|vm| vm.power != Power::Running) {
             let actual = self.listing.vm(&vm.name);
             let disk = match actual["boot_volume"].as_str() {
-                Some(name) => self.read_disk("volumes", self.listing.volume(name))?,
-                None => self.read_disk("vms", actual)?,
+                Some(name) => self.read_disk("volumes", self.listing.volume(name)),
+                None => self.read_disk("vms", actual),
             };
-            vm.root.check(&disk, "a root disk")?;
+            let is_absent = disk
+                .as_ref()
+                .is_err_and(|error| error.to_string().contains("No such file"));
+            if !(is_absent && vm.may_lack_root_disk) {
+                vm.root.check(&disk?, "a root disk")?;
+            }
         }
         Ok(())
     }

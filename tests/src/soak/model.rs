@@ -78,6 +78,8 @@ pub(super) struct Vm {
     pub(super) is_port_open: bool,
     pub(super) expected_restart: ExpectedRestart,
     pub(super) root: Disk,
+    /// Set from a rebuild until the guest has run, because a node creates a root disk when it is first used.
+    pub(super) may_lack_root_disk: bool,
     /// All of the VM's volumes, including detached ones.
     pub(super) volumes: Vec<Volume>,
     volumes_attached_at_deletion: Vec<String>,
@@ -348,7 +350,7 @@ impl Model {
             Resume => vm.power == Power::Paused,
             Rescue => !vm.is_rescue,
             Unrescue => vm.is_rescue,
-            Migrate | Rebuild => !vm.is_rescue,
+            Migrate => !vm.is_rescue,
             RunReplication | Unreplicate => vm.is_replicated,
             DeleteSnapshot | Rollback | CloneSnapshot => {
                 vm.snapshots.iter().any(|saved| saved.name == request.snapshot)
@@ -361,8 +363,8 @@ impl Model {
                 vm.power != Power::Paused
                     && volume.is_some_and(|volume| volume.is_attached && !vm.is_in_snapshot(volume))
             }
-            Snapshot | Clone | Backup | Image | Export | Grow | Rename | Secure | Delete | MoveRoot
-            | Replicate => true,
+            Snapshot | Clone | Backup | Rebuild | Image | Export | Grow | Rename | Secure | Delete
+            | MoveRoot | Replicate => true,
         }
     }
 
@@ -463,7 +465,9 @@ impl Model {
             }
             Rebuild => {
                 vm.restart_if_on();
+                vm.is_rescue = false;
                 vm.root.replace(&self.image);
+                vm.may_lack_root_disk = true;
                 let lost = vm.snapshots.drain(..).map(|snapshot| snapshot.name);
                 vm.lost_snapshots.extend(lost);
             }
