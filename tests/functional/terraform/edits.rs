@@ -128,7 +128,8 @@ pub(super) const VM_EDITS: &[AttributeEdit] = &[
         format!("02:00:00:bb:00:{:02x}", editor.next_number() % 256).into()
     }),
     ("machine_type", |_, _| json!("q35")),
-    ("max_memory", |_, _| json!("1GiB")),
+    // With room for hot-plug, Linux sets 64 MiB aside, and a guest of 128 MiB then cannot boot.
+    ("max_memory", |_, _| json!("128MiB")),
     ("max_vcpus", |_, _| json!(2)),
     ("memory", |_, _| json!("192MiB")),
     ("name", |editor, _| editor.with_next_number("vm#").into()),
