@@ -309,10 +309,12 @@ fn blocks_are_renamed(project: &Project<'_>) -> Result<()> {
 
 /// `destroy` first plans the configuration, so an error in it needs the override that its message names.
 fn an_invalid_configuration_is_destroyed_on_request(project: &Project<'_>) -> Result<()> {
-    project.write_vms(json!({"a": {}}))?.check_applies()?;
     project
-        .write_vms(json!({"a": {"node_selector": {"rack": "9"}}, "b": {"image": "tinyy"}}))?
-        .check_rejected_safely("plan", "lacks the label")?;
+        .write_vms(json!({"a": {"disk_size": "2GiB"}}))?
+        .check_applies()?;
+    project
+        .write_vms(json!({"a": {"disk_size": "1GiB"}, "b": {"image": "tinyy"}}))?
+        .check_rejected_safely("plan", "cannot shrink")?;
     project.check_rejected_safely("plan -destroy", "HEARTH_PLAN_CHECKS=warn")?;
     project
         .tofu
