@@ -127,7 +127,7 @@ pub(super) const VM_EDITS: &[AttributeEdit] = &[
     ("mac", |editor, _| {
         format!("02:00:00:bb:00:{:02x}", editor.next_number() % 256).into()
     }),
-    ("machine_type", |_, _| json!("q35")),
+    ("machine_type", |_, _| json!("pc-q35-7.1")),
     // With room for hot-plug, Linux sets 64 MiB aside, and a guest of 128 MiB then cannot boot.
     ("max_memory", |_, _| json!("128MiB")),
     ("max_vcpus", |_, _| json!(2)),
