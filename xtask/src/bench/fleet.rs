@@ -15,6 +15,7 @@ use super::args::BenchArgs;
 use super::procfs::{load_average, usage};
 
 const API: &str = "https://127.0.0.1:8440/v1";
+const SERVERS: [&str; 5] = ["api", "plasmavmc", "chainfire-1", "chainfire-2", "chainfire-3"];
 /// The number of VMs that have the label `role=db`, at every size.
 const LABELLED_VMS: u32 = 20;
 const MEASUREMENT_TIME: Duration = Duration::from_secs(5);
@@ -110,7 +111,7 @@ impl<'a> Fleet<'a> {
 
     fn measure(&self, vm_count: u32) -> Result<()> {
         std::thread::sleep(SETTLE_TIME);
-        let servers = ["api", "plasmavmc", "chainfire"].map(|role| self.platform.pid(role));
+        let servers = SERVERS.map(|role| self.platform.pid(role));
         let servers = servers.into_iter().collect::<Result<Vec<u32>>>()?;
         let agent = [self.platform.pid("agent-node01")?];
         let servers_before = usage(&servers)?.cpu;
