@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::Platform;
+use hearth_tests::{Platform, wait};
 use rand::RngExt;
 use rand::seq::SliceRandom;
 use serde_json::Value;
@@ -104,15 +104,23 @@ fn check_every_vm_attribute_is_edited(tofu: &Tofu<'_>) -> Result<()> {
 
 fn check_destroy_leaves_only_defaults(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     tofu.command("destroy -auto-approve").ok()?;
-    for listing in ["vm list", "volume list", "network list", "security-group list"] {
-        let remaining = platform.json(listing)?;
-        let resources = remaining.as_array().context("no list")?;
-        ensure!(
-            resources.iter().all(|resource| resource["name"] == "default"),
-            "{remaining}"
-        );
+    let remaining = |kind: &str| -> Result<Vec<String>> {
+        let listed = platform.json(&format!("{kind} list"))?;
+        let resources = listed.as_array().context("no list")?;
+        let names = resources.iter().filter_map(|resource| resource["name"].as_str());
+        Ok(names
+            .filter(|name| *name != "default")
+            .map(str::to_owned)
+            .collect())
+    };
+    for kind in ["vm", "volume", "security-group"] {
+        let names = remaining(kind)?;
+        ensure!(names.is_empty(), "{kind}: {names:?}");
     }
-    Ok(())
+    // A network that a running guest had not left yet was only marked, and the server's next sweep deletes it.
+    wait::until("the marked networks are deleted", 120, || {
+        Ok(remaining("network")?.is_empty().then_some(()))
+    })
 }
 
 struct RandomEditRun<'a> {
