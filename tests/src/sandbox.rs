@@ -183,14 +183,11 @@ pub fn send_signal(pid: u32, signal: Signal) {
     }
 }
 
-/// Whether the process exists and is not a zombie.
+/// Whether any thread of the process still runs.
 #[must_use]
 pub fn is_running(pid: u32) -> bool {
-    fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| {
-        // The state follows the command name, which is in parentheses.
-        let fields = stat.rsplit(')').next().unwrap_or_default();
-        !fields.trim_start().starts_with('Z')
-    })
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    hearth_types::ProcessStat::parse(&stat).is_some_and(|stat| !stat.has_exited)
 }
 
 /// Returns false, and reports the skip, when the test cannot run.

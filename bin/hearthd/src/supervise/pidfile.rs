@@ -19,19 +19,10 @@ impl ProcessIdentity {
     /// and not been reaped.
     pub(crate) fn lookup(pid: u32) -> Option<ProcessIdentity> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The second field is the program's name in parentheses, and may contain any character, including
-        // spaces.
-        let (_, rest) = stat.rsplit_once(')')?;
-        let mut fields = rest.split_whitespace();
-        // The state `Z` (zombie) or `X` (dead) means that the process has exited.
-        if matches!(fields.next()?, "Z" | "X") {
-            return None;
-        }
-        // The state is field 3, so skipping 18 more fields reaches the start time in field 22.
-        let start = fields.nth(18)?.parse().ok()?;
+        let stat = hearth_types::ProcessStat::parse(&stat).filter(|stat| !stat.has_exited)?;
         Some(ProcessIdentity {
             pid,
-            start_ticks: start,
+            start_ticks: stat.start_ticks,
         })
     }
 

@@ -17,6 +17,7 @@ mod labels;
 mod list_options;
 mod name;
 mod page;
+mod process_stat;
 mod selector;
 
 pub use backoff::Backoff;
@@ -30,4 +31,5 @@ pub use labels::{LabelError, Labels, MAX_LABELS};
 pub use list_options::ListOptions;
 pub use name::{MAX_NAME_LENGTH, Name, NameError};
 pub use page::{MAX_PAGE_SIZE, PageToken, PageTokenError};
+pub use process_stat::ProcessStat;
 pub use selector::{LabelSelector, Requirement, SelectorError};

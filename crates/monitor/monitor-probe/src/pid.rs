@@ -4,11 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-// Field numbers in `/proc/PID/stat`.
-const STATE_FIELD: usize = 3;
-const USER_TIME_FIELD: usize = 14;
-const SYSTEM_TIME_FIELD: usize = 15;
-const START_TIME_FIELD: usize = 22;
+use hearth_types::ProcessStat;
 
 /// Identifies a process by its pid and start time. The start time guards against pid reuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,20 +19,10 @@ const fn ticks_to_duration(count: u64) -> Duration {
     Duration::from_millis(count.saturating_mul(10))
 }
 
-/// Reads a numeric field of `/proc/PID/stat`, numbered as in proc(5). Returns `None` if the process has
-/// exited.
-fn stat_field(pid: u32, field: usize) -> Option<u64> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The command name is in parentheses and may contain spaces. The state follows it.
-    let (_, after_name) = stat.rsplit_once(')')?;
-    let mut fields = after_name.split_whitespace();
-    let state = fields.next()?;
-    let is_zombie_or_dead = matches!(state, "Z" | "X");
-    if is_zombie_or_dead {
-        return None;
-    }
-    let next_field = STATE_FIELD + 1;
-    fields.nth(field - next_field)?.parse().ok()
+/// Returns `None` if the process has exited.
+fn read_stat(pid: u32) -> Option<ProcessStat> {
+    let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    ProcessStat::parse(&text).filter(|stat| !stat.has_exited)
 }
 
 impl ProcessHandle {
@@ -45,7 +31,7 @@ impl ProcessHandle {
     pub fn from_pid(pid: u32) -> Option<ProcessHandle> {
         Some(ProcessHandle {
             pid,
-            start_ticks: stat_field(pid, START_TIME_FIELD)?,
+            start_ticks: read_stat(pid)?.start_ticks,
         })
     }
 
@@ -98,9 +84,7 @@ impl ProcessHandle {
 
     /// The sum of user and system CPU time.
     pub(crate) fn cpu_time(self) -> Option<Duration> {
-        let user_ticks = stat_field(self.pid, USER_TIME_FIELD)?;
-        let system_ticks = stat_field(self.pid, SYSTEM_TIME_FIELD)?;
-        Some(ticks_to_duration(user_ticks + system_ticks))
+        Some(ticks_to_duration(read_stat(self.pid)?.cpu_ticks))
     }
 
     pub(crate) fn open_files(self) -> Option<usize> {

@@ -4,6 +4,7 @@ use std::fs;
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
+use hearth_types::ProcessStat;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::signal::{Signal, kill};
@@ -37,63 +38,35 @@ pub fn host_boot_id() -> String {
 /// The length of the clock tick in which Linux reports CPU times, on every architecture.
 const TICK_MS: u64 = 10;
 
-/// Returns the fields of `/proc/PID/stat` that follow the command name, starting with field 3.
-fn read_stat_fields(pid: u32) -> Option<String> {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The second field is the command name in parentheses, and may itself contain spaces and parentheses.
-    // It ends at the last parenthesis, which a space follows.
-    let name_end = stat.rfind(')')?;
-    Some(stat.get(name_end + 2..)?.to_owned())
-}
-
-/// Returns a field from the result of [`read_stat_fields`], by its number in `proc_pid_stat(5)`.
-fn stat_field(fields: &str, number: usize) -> Option<&str> {
-    const FIRST_FIELD: usize = 3;
-    fields.split(' ').nth(number - FIRST_FIELD)
+fn read_stat(pid: u32) -> Option<ProcessStat> {
+    ProcessStat::parse(&fs::read_to_string(format!("/proc/{pid}/stat")).ok()?)
 }
 
 /// Returns the CPU time that a process has used, or `None` if the process does not exist.
 #[must_use]
 pub fn cpu_time_ms(pid: u32) -> Option<u64> {
-    let fields = read_stat_fields(pid)?;
-    let user_ticks: u64 = stat_field(&fields, 14)?.parse().ok()?;
-    let system_ticks: u64 = stat_field(&fields, 15)?.parse().ok()?;
-    Some((user_ticks + system_ticks) * TICK_MS)
-}
-
-/// Returns the start time and the state letter of a process, or `None` if it does not exist.
-fn start_ticks_and_state(pid: u32) -> Option<(u64, char)> {
-    let fields = read_stat_fields(pid)?;
-    let state = stat_field(&fields, 3)?.chars().next()?;
-    let start_ticks = stat_field(&fields, 22)?.parse().ok()?;
-    Some((start_ticks, state))
+    Some(read_stat(pid)?.cpu_ticks * TICK_MS)
 }
 
 impl ProcessIdentity {
     /// Returns the identity of the process that currently has this pid.
     #[must_use]
     pub fn of(pid: u32) -> Option<Self> {
-        let (start_ticks, _) = start_ticks_and_state(pid)?;
         Some(Self {
             pid,
-            start_ticks,
+            start_ticks: read_stat(pid)?.start_ticks,
             boot_id: host_boot_id(),
         })
     }
 
-    /// Whether this exact process is still running. A zombie counts as exited, because it no longer holds any
-    /// files.
+    /// Whether this exact process is still running, and so may still hold its disks and ports.
     #[must_use]
     pub fn is_alive(&self) -> bool {
         let is_from_this_boot = !self.boot_id.is_empty() && self.boot_id == host_boot_id();
         if !is_from_this_boot {
             return false;
         }
-        let Some((start_ticks, state)) = start_ticks_and_state(self.pid) else {
-            return false;
-        };
-        let is_zombie = state == 'Z';
-        start_ticks == self.start_ticks && !is_zombie
+        read_stat(self.pid).is_some_and(|stat| stat.start_ticks == self.start_ticks && !stat.has_exited)
     }
 
     /// Sends `SIGKILL`, unless the process has already exited.

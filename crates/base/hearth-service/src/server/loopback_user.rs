@@ -111,7 +111,9 @@ fn is_guest_relay(process: &Path, uid: u32) -> bool {
     let status = String::from_utf8_lossy(&status);
     let is_same_user = status_field(&status, "Uid:") == Some(uid.to_string().as_str());
     let is_zombie = status_field(&status, "State:") == Some("Z");
-    if !is_same_user || is_zombie {
+    // The state is that of the main thread. The last thread to exit closes the sockets.
+    let has_exited = is_zombie && status_field(&status, "Threads:") == Some("1");
+    if !is_same_user || has_exited {
         return false;
     }
     let arguments = read("cmdline");
@@ -209,8 +211,9 @@ mod tests {
             ("qemu-system-x86", "S", 1000, "", true),
             ("qemu-system-x86", "S", 1000, "user,id=net0,restrict=on", false),
             ("qemu-system-x86", "S", 1001, UNRESTRICTED_CMDLINE, false),
-            // A zombie has closed its sockets.
-            ("qemu-system-x86", "Z", 1000, "", false),
+            // A zombie has closed its sockets, unless it has other threads left.
+            ("qemu-system-x86", "Z\nThreads:\t1", 1000, "", false),
+            ("qemu-system-x86", "Z\nThreads:\t3", 1000, "", true),
             ("curl", "S", 1000, UNRESTRICTED_CMDLINE, false),
         ] {
             let status = format!("State:\t{state}\nUid:\t{uid}\t{uid}\n");
