@@ -47,6 +47,9 @@ for program in hearth hearthd; do
   ln -s "../lib/hearth/bin/$program" "$root/usr/bin/$program"
 done
 install -m 644 "$image" "$own/images/tiny.qcow2"
+for kernel in "$(dirname "$image")"/{tiny,microvm}-kernel.tar; do
+  if [ -s "$kernel" ]; then install -m 644 -t "$own/images" "$kernel"; fi
+done
 install -m 755 -t "$own" "$here/packaging/first-boot" "$here/packaging/start-units" "$here/packaging/rescue-backups"
 install -d "$root/usr/lib/systemd"
 cp -r --no-preserve=mode "$here/packaging/systemd" "$root/usr/lib/systemd/system"

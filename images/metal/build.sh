@@ -197,6 +197,7 @@ make_system() { # kernel version
   if [ "$guests" = no ]; then add_modules "$root" "$1" only "$BOOT_MODULES"; else add_modules "$root" "$1" "all but" "$NO_NODE_MODULES"; fi
   add_firmware "$root"
   if [ -n "$tiny" ]; then install -D -m 644 "$tiny" "$root/usr/share/hearth/tiny.qcow2"; fi
+  if [ -n "$tiny" ]; then find "$(dirname "$tiny")" -maxdepth 1 \( -name tiny-kernel.tar -o -name microvm-kernel.tar \) -exec install -m 644 -t "$root/usr/share/hearth" {} +; fi
   if [ -n "$ssh_keys" ]; then
     install -D -m 600 "$ssh_keys" "$root/root/.ssh/authorized_keys"
     chmod 700 "$root/root" "$root/root/.ssh"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds the tiny guest image from Debian packages, without root: build.sh OUT.qcow2 [--kernel cloud|generic]
+# Builds the tiny guest image from Debian packages, without root: build.sh OUT.qcow2 [--kernel cloud|generic | --kernel-images DIRECTORY]
 # What is inside and what it promises stands in README.md.
 set -euo pipefail
 
@@ -10,11 +10,11 @@ readonly MAX_IMAGE_MIB=40
 export SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-1700000000} LC_ALL=C TZ=UTC
 
 # What the guest needs of the kernel's modules; their dependencies are found.
-MODULES=(virtio_pci virtio_blk virtio_net virtio-rng virtio_scsi sr_mod button evdev isofs nls_iso8859-1 virtio_console)
+MODULES=(virtio_pci virtio_mmio virtio_blk virtio_net virtio-rng virtio_scsi sr_mod button evdev isofs nls_iso8859-1 virtio_console)
 # Loaded after the login prompt.
 LATE_MODULES=(virtio_balloon virtio_mem pvpanic-mmio pvpanic-pci)
 # Only loaded by `modprobe`.
-OPTIONAL_MODULES=(sd_mod efivarfs vfat nls_cp437 nls_ascii qemu_fw_cfg)
+OPTIONAL_MODULES=(sd_mod efivarfs vfat nls_cp437 nls_ascii qemu_fw_cfg vmw_vsock_virtio_transport)
 # What the SSH server needs, libraries included.
 readonly SSH_PACKAGES=(dropbear-bin libc6 libcrypt1 libtomcrypt1 libtommath1 libgmp10 zlib1g)
 readonly AGENT_PACKAGES=(qemu-guest-agent libglib2.0-0 libpcre2-8-0 libnuma1 libudev1 liburing2)
@@ -23,6 +23,8 @@ readonly LIBRARIES=(libc.so.6 libcrypt.so.1 libz.so.1 libtomcrypt.so.1 libtommat
 
 # shellcheck source=images/debian.sh
 . "$HERE/../debian.sh"
+# shellcheck source=images/tiny/kernel-images.sh
+. "$HERE/kernel-images.sh"
 
 check_tools() {
   need apt-get apt "it fetches the guest's packages; this script needs Debian or a derivative"
@@ -60,7 +62,7 @@ make_root() { # kernel version
 }
 
 main() {
-  local kernel=linux-image-cloud-amd64
+  local kernel=linux-image-cloud-amd64 kernel_images= packages=("${SSH_PACKAGES[@]}" "${AGENT_PACKAGES[@]}")
   case "$#:${2:-}:${3:-}" in
     1:: | 3:--kernel:cloud) ;;
     3:--kernel:generic)
@@ -69,7 +71,11 @@ main() {
       LATE_MODULES+=(i6300esb)
       OPTIONAL_MODULES+=(lpc_ich iTCO_wdt)
       ;;
-    *) die "usage: build.sh OUT.qcow2 [--kernel cloud|generic]" ;;
+    3:--kernel-images:?*)
+      kernel_images=$3
+      packages+=("${MKE2FS_PACKAGES[@]}")
+      ;;
+    *) die "usage: build.sh OUT.qcow2 [--kernel cloud|generic | --kernel-images DIRECTORY]" ;;
   esac
   readonly OUT=$1
   check_tools
@@ -78,11 +84,12 @@ main() {
   local package version size
   use_image_suite main
   package=$(kernel_package "$kernel")
-  fetch "$TMP/pkg" "$package" busybox-static "${SSH_PACKAGES[@]}" "${AGENT_PACKAGES[@]}"
+  fetch "$TMP/pkg" "$package" busybox-static "${packages[@]}"
   version=${package#linux-image-}
   mkdir "$TMP/boot"
   cp "$TMP/pkg/boot/vmlinuz-$version" "$TMP/boot/kernel"
   make_root "$version"
+  [ -z "$kernel_images" ] || make_kernel_images "$version" "$kernel_images"
   cp "$HERE/syslinux.cfg" "$TMP/boot/"
   touch -d "@$SOURCE_DATE_EPOCH" "$TMP/boot"/*
   boot_disk "$TMP/disk.raw" "$FAT_MIB" "$TMP/boot"

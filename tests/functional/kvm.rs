@@ -3,6 +3,7 @@
 //!
 //! Covers: plasmavmc-hypervisor::kvm, plasmavmc-agent::capacity, hearth::vm::hardware, hearth::vm::settings
 
+mod firecracker;
 mod node;
 mod passthrough;
 

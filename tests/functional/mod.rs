@@ -13,6 +13,7 @@ pub(crate) mod chainfire;
 pub(crate) mod cloud_image;
 mod command_line;
 mod console;
+mod containers;
 pub(crate) mod disasters;
 mod etcd_suites;
 mod etcd_tools;

@@ -16,6 +16,18 @@ pub fn tiny_image() -> Result<PathBuf> {
     build_cached("tiny", NO_SUITE)
 }
 
+/// Returns a path of the tiny image beside which `hearth up` finds the kernel images. Other tests save the time of
+/// importing those.
+pub fn tiny_image_with_kernels() -> Result<PathBuf> {
+    let tiny = tiny_image()?;
+    let _lock = lock(&tiny)?;
+    let link = tiny.with_extension("kernels").join("tiny.qcow2");
+    if !link.exists() {
+        std::fs::hard_link(&tiny, &link)?;
+    }
+    Ok(link)
+}
+
 /// Returns an image without an operating system. Its boot sector starts at once, uses no CPU, and powers off
 /// when the ACPI power button is pressed.
 pub fn idle_image() -> Result<PathBuf> {
@@ -94,11 +106,11 @@ fn build_cached(name: &str, suite: &str) -> Result<PathBuf> {
     let _lock = lock(&file)?;
     if !file.is_file() {
         // The script writes to a temporary name and then renames, so a killed build leaves no partial image.
-        Cmd::new(root().join(format!("images/{name}/build.sh")))
-            .env("HEARTH_DEBIAN_SUITE", suite)
-            .arg(&file)
-            .timeout_s(900)
-            .ok()?;
+        let mut build = Cmd::new(root().join(format!("images/{name}/build.sh"))).arg(&file);
+        if name == "tiny" {
+            build = build.arg("--kernel-images").arg(file.with_extension("kernels"));
+        }
+        build.env("HEARTH_DEBIAN_SUITE", suite).timeout_s(900).ok()?;
     }
     Ok(file)
 }

@@ -33,6 +33,7 @@ mod failure;
 mod host_features;
 mod output;
 mod processes;
+mod signals;
 mod terminal;
 #[cfg(test)]
 mod tolerance_tests;
@@ -64,9 +65,10 @@ fn main() -> ExitCode {
     };
     let outcome = runtime.block_on(async {
         let out = output::Output::new(format, list.table, list.selection)?;
+        let handles_signals = matches!(cli.command, cli::Command::Run(_));
         tokio::select! {
             outcome = commands::run(cli, out) => outcome,
-            _ = tokio::signal::ctrl_c() => Err(failure::interrupted()),
+            _ = tokio::signal::ctrl_c(), if !handles_signals => Err(failure::interrupted()),
         }
     });
 

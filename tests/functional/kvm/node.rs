@@ -33,13 +33,22 @@ impl Node {
     /// Boots the node on the network of `machines`, with the further QEMU arguments `extra_hardware`. The
     /// node is killed when their sandbox ends.
     pub(super) fn boot(machines: &Machines, kernel_dir: &Path, extra_hardware: &str) -> Result<Self> {
+        Self::boot_with_cpu(machines, kernel_dir, "phys-bits=36", extra_hardware)
+    }
+
+    pub(super) fn boot_with_cpu(
+        machines: &Machines,
+        kernel_dir: &Path,
+        cpu_features: &str,
+        extra_hardware: &str,
+    ) -> Result<Self> {
         Cmd::new("ip").words("tuntap add dev kvm0 mode tap").ok()?;
         Cmd::new("ip").words("link set kvm0 master lan up").ok()?;
         let command = run_in_guest(kernel_dir)
             .env("TMPDIR", machines.path())
             .env(
                 "HEARTH_GUEST_DEVICES",
-                format!("-cpu {},phys-bits=36 {extra_hardware} {DEVICES}", metal::CPU),
+                format!("-cpu {},{cpu_features} {extra_hardware} {DEVICES}", metal::CPU),
             )
             .env("HEARTH_GUEST_DISK", "16G")
             .env("HEARTH_GUEST_INPUT", "/dev/stdin")

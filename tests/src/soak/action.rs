@@ -218,6 +218,7 @@ mod tests {
         ("DELETE trash/{item}", "every lane ends with it"),
         ("POST backup-jobs/{operation}/cancel", "an older path of `cancel`"),
         ("POST vms/{vm}/exec", "needs a guest agent, and changes nothing outside the guest"),
+        ("POST vms/{vm}/signal", "needs a container, and changes nothing outside the guest"),
         ("DELETE vms/{vm}/exec/{pid}", "needs a guest agent, and changes nothing outside the guest"),
         ("PUT vms/{vm}/file", "needs a guest agent; to the cluster it is a write by the guest"),
         ("PUT vms/{vm}/cdroms/{drive}", "a CD is read-only, and the guest has no driver to check it"),

@@ -10,7 +10,7 @@ use super::spellings::{RENAMED, SUPERSEDED, declared_path};
 use super::{command, find, parse};
 
 /// The only top-level commands that are not nouns.
-const SHORTCUTS: &str = "up join down status doctor top login logout completion version";
+const SHORTCUTS: &str = "up join down status doctor top run login logout completion version";
 /// The verbs that most nouns have. Reach for another only if none of these fits.
 const STANDARD_VERBS: &str = "list show create update delete";
 const OTHER_VERBS: &str = "activate add adopt allow apply approve attach backup cancel change check clone compact \
@@ -23,7 +23,7 @@ const OTHER_VERBS: &str = "activate add adopt allow apply approve attach backup 
 const VIEWS: &str = "catalog console history inventory logs metrics ssh status usage vnc whoami";
 /// Nouns that end in `s` without being plurals.
 const SINGULARS_IN_S: &str = "access dns os";
-const MAX_TOP_LEVEL_COMMANDS: usize = 28;
+const MAX_TOP_LEVEL_COMMANDS: usize = 29;
 /// A command with more options of its own needs a page in `sections.rs`.
 const MAX_OPTIONS_WITHOUT_HEADINGS: usize = 9;
 

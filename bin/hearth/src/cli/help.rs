@@ -13,7 +13,10 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
         &["up", "join", "down", "status", "doctor", "top"],
     ),
     ("Sign in", &["login", "logout", "context"]),
-    ("Compute", &["vm", "image", "volume", "backup", "operation"]),
+    (
+        "Compute",
+        &["vm", "run", "image", "volume", "backup", "operation"],
+    ),
     (
         "Networking",
         &["network", "security-group", "floating-ip", "load-balancer", "dns"],

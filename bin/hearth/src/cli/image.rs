@@ -1,5 +1,7 @@
 //! Arguments of `hearth image`.
 
+use std::path::PathBuf;
+
 use crate::cli::labels::{LabelChanges, NewLabels};
 use clap::{Args, Subcommand};
 use plasmavmc_client::images::ImageName;
@@ -15,11 +17,12 @@ pub(crate) enum Image {
         #[arg(long)]
         public: bool,
     },
-    /// Import a disk image into the project
+    /// Import a disk, container or kernel image into the project
     ///
     /// Takes qcow2, raw, vmdk, vhd, vhdx, vdi, qed, ova and iso, also packed with xz, gzip, zstd, bzip2, zip or tar. The format
-    /// is detected from the content.
-    Import(ImageImportArgs),
+    /// is detected from the content. A container image is an OCI or Docker archive, or comes from a registry. A kernel is a
+    /// bzImage or an ELF file.
+    Import(Box<ImageImportArgs>),
     /// Create an image of the project from a VM's root disk
     ///
     /// The VM may be running. The image contains everything on the disk, including keys and passwords.
@@ -31,12 +34,15 @@ pub(crate) enum Image {
         #[command(flatten)]
         labels: NewLabels,
     },
-    /// Change an image's labels
+    /// Change an image's labels or kernel
     Update {
         name: ImageName,
         /// The public image, even if the project has one of the same name
         #[arg(long)]
         public: bool,
+        /// Kernel image for new VMs under microvm and firecracker; empty for none
+        #[arg(long, value_name = "IMAGE")]
+        kernel: Option<String>,
         #[command(flatten)]
         labels: LabelChanges,
     },
@@ -57,7 +63,7 @@ pub(crate) enum Image {
 
 #[derive(Args)]
 pub(crate) struct ImageImportArgs {
-    /// File, URL, or a name from `hearth image catalog` such as debian-13
+    /// File, URL, oci://REGISTRY/REPOSITORY:TAG, or a name from `hearth image catalog` such as debian-13
     #[arg(value_name = "FILE|URL|NAME")]
     pub(crate) source: String,
     /// Name of the image [default: derived from the source]
@@ -83,4 +89,25 @@ pub(crate) struct ImageImportArgs {
     pub(crate) format: Option<String>,
     #[command(flatten)]
     pub(crate) labels: NewLabels,
+    /// Kernel image with which this image boots under microvm and firecracker
+    #[arg(long, value_name = "IMAGE")]
+    pub(crate) kernel: Option<String>,
+    #[command(flatten)]
+    pub(crate) registry: RegistryArgs,
+    /// The initrd of the kernel that is imported
+    #[arg(long, value_name = "FILE")]
+    pub(crate) initrd: Option<PathBuf>,
+    /// The arguments of the kernel that is imported
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
+    pub(crate) boot_args: Option<String>,
+}
+
+#[derive(Args, Default, PartialEq, Eq)]
+pub(crate) struct RegistryArgs {
+    /// User of the registry; the password is prompted for, or read from standard input (default: as saved by `docker login`)
+    #[arg(long)]
+    pub(crate) username: Option<String>,
+    /// Reach the registry without TLS
+    #[arg(long)]
+    pub(crate) plain_http: bool,
 }

@@ -33,6 +33,7 @@ pub(crate) mod orphan;
 mod paths;
 pub(crate) mod quota;
 mod references;
+pub(crate) mod run;
 mod sections;
 mod selector;
 mod spellings;
@@ -170,7 +171,9 @@ pub(crate) enum Command {
     /// Manage contexts: the clusters that you are signed in to
     #[command(subcommand)]
     Context(context::Context),
-    /// Manage disk images
+    /// Run a container image in a microVM, and exit with its command's exit code
+    Run(Box<run::Run>),
+    /// Manage disk, container and kernel images
     #[command(subcommand)]
     Image(Image),
     /// Manage virtual machines

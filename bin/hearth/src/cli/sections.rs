@@ -39,7 +39,7 @@ pub(super) const PAGES: &[Page] = &[
     },
     Page {
         sections: &[
-            ("Boot source", "image cdrom boot-volume"),
+            ("Boot source", "image cdrom boot-volume kernel"),
             (
                 "Size",
                 "cpus memory disk data-disk clear-data-disks max-cpus max-memory",
@@ -57,7 +57,7 @@ pub(super) const PAGES: &[Page] = &[
             ),
             (
                 "Starting and protection",
-                "no-start restart ha start-order start-delay shutdown-timeout deletion-protection",
+                "no-start restart ha start-order start-delay shutdown-timeout deletion-protection ttl",
             ),
             (
                 "Hardware",
@@ -83,6 +83,39 @@ pub(super) const PAGES: &[Page] = &[
                 ],
             ),
         ],
+    },
+    Page {
+        sections: &[
+            ("Command", "entrypoint env user workdir volume"),
+            ("Lifetime", "detach ttl restart"),
+            ("Name and labels", "name label"),
+            ("Size", "cpus memory disk"),
+            ("Network", "network security-group"),
+            ("Placement", "hypervisor kernel node-label"),
+        ],
+        commands: &[(
+            "run",
+            &[
+                "oci://alpine -- uname -a",
+                "oci://nginx --detach --name web --ttl 8h",
+            ],
+        )],
+    },
+    Page {
+        sections: &[
+            ("Image", "name public label kernel"),
+            ("Files and URLs", "checksum sha256 sha512 mirror format"),
+            ("Registries", "username plain-http"),
+            ("Kernels", "initrd boot-args"),
+        ],
+        commands: &[(
+            "image import",
+            &[
+                "debian-13",
+                "oci://ghcr.io/example/app:1.2 --username ci",
+                "vmlinuz --initrd initrd.img",
+            ],
+        )],
     },
     Page {
         sections: &[

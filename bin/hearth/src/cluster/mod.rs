@@ -11,6 +11,8 @@ pub(crate) mod config;
 pub(crate) mod control;
 pub(crate) mod database;
 #[cfg(target_os = "linux")]
+mod default_images;
+#[cfg(target_os = "linux")]
 pub(crate) mod doctor;
 #[cfg(target_os = "linux")]
 pub(crate) mod down;

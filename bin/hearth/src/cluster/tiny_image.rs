@@ -66,6 +66,8 @@ fn run_build_script(sources: &Path, image: &Path) -> Result<()> {
     let output = Command::new("bash")
         .arg(sources.join("tiny/build.sh"))
         .arg(image)
+        .arg("--kernel-images")
+        .arg(image.parent().unwrap_or(Path::new(".")))
         .stdin(Stdio::null())
         .output()
         .context("cannot run bash")?;

@@ -10,8 +10,8 @@ use anyhow::{Context as _, Result};
 use hearth_node::plan::RESTORING_FILE;
 use hearth_node::roles;
 use hearth_types::{ErrorKind, Name};
-use plasmavmc_client::types::{ImageFormat, Node, NodeState, Vm};
-use plasmavmc_client::{ImageUpload, PlasmaClient};
+use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::types::{Node, NodeState, Vm};
 
 use super::first_vm;
 use super::init;
@@ -83,7 +83,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     let client = context.plasmavmc().await?;
     let node = wait_nodes(&layout, &client).await?;
     super::orphans::report(&layout, context).await;
-    let has_image = ensure_tiny_image_registered(&client, tiny_image_path).await?;
+    let has_image = super::default_images::ensure(&client, tiny_image_path.as_deref()).await?;
     if !options.first_vm {
         // Record the choice, so that later runs do not create the VM either.
         first_vm::mark_done(&layout)?;
@@ -176,35 +176,6 @@ async fn wait_nodes(layout: &Layout, client: &PlasmaClient) -> Result<Option<Nod
         ));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Registers the example image `tiny` unless it exists. Returns whether the cluster now has the image.
-async fn ensure_tiny_image_registered(client: &PlasmaClient, image_file: Option<PathBuf>) -> Result<bool> {
-    let name: Name = "tiny".parse().context("the image's name")?;
-    match client.get_image(&name).await {
-        Ok(_) => return Ok(true),
-        Err(error) if error.is_not_found() => {}
-        Err(error) => return Err(error).context("cannot look up the image `tiny`"),
-    }
-    let Some(path) = image_file else {
-        note(
-            "no first VM was created, because the tiny image is missing; add an image with `hearth image import`",
-        );
-        return Ok(false);
-    };
-    let upload = ImageUpload {
-        name,
-        format: ImageFormat::Qcow2,
-        path,
-        sha256: None,
-    };
-    let mut progress = Progress::new();
-    progress.tick("registering the image `tiny`");
-    client
-        .upload_image(&upload, |_sent_bytes, _total_bytes| {})
-        .await
-        .context("cannot register the image `tiny`")?;
-    Ok(true)
 }
 
 pub(super) fn reboot_summary(layout: &Layout) -> String {

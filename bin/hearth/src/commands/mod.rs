@@ -178,6 +178,7 @@ pub(crate) async fn run(cli: Cli, out: Output) -> Result<()> {
         Command::Whoami => session::whoami(&env).await,
         Command::Image(command) => image::run(&env, command).await,
         Command::Vm(command) => vm::run(&env, command).await,
+        Command::Run(args) => Box::pin(vm::run::run(&env, *args)).await,
         Command::Op(command) => op::run(&env, command).await,
         Command::Events { after } => events::run(&env, after).await,
         Command::Inventory(args) => inventory::run(&env, args).await,

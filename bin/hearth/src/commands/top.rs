@@ -13,11 +13,11 @@ use serde::Serialize;
 use tokio::io::AsyncReadExt;
 
 use super::env::Env;
-use super::input::local_disk::until_terminated;
 use super::listing;
 use super::usage::{cpu_cell, memory_cell, rate_cell};
 use crate::cli::top::{Kind, Resource, Top};
 use crate::output::{Format, Row, bytes, escape, note, table};
+use crate::signals::until_terminated;
 use crate::terminal::{self, Mode};
 
 /// The keys that end the command: `q`, Ctrl-C and Ctrl-D.

@@ -73,6 +73,7 @@ checks! {
     DISK_FULL "disk-full" Critical;
     DISK_LOW "disk-low" Warning;
     DISK_SLOW "disk-slow" Warning;
+    HYPERVISOR_UNAVAILABLE "hypervisor-unavailable" Warning;
     MERGE_BLOCKED "merge-blocked" Warning;
     RAID_DEGRADED "raid-degraded" Warning;
     FORWARD_DROP "forward-drop" Critical;

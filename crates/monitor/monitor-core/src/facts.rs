@@ -4,6 +4,8 @@
 //! Chainfire is the cluster's metadata store, FlareDB its database, Aegis its identity service, FlashDNS its
 //! DNS server and PlasmaVMC its VM control plane. A *restore drill* is a trial copy of a cluster.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -564,6 +566,8 @@ pub struct AgentFacts {
     pub shared_volatility: Option<String>,
     /// Why the layers of deleted snapshots cannot be merged, for each disk.
     pub blocked_merges: Vec<String>,
+    /// Why the node does not offer a hypervisor that is configured, by its name.
+    pub unavailable_hypervisors: BTreeMap<String, String>,
     pub pools: Vec<PoolFacts>,
     /// Host network problems that affect guest traffic.
     pub network: Vec<NetworkProblem>,

@@ -37,6 +37,8 @@ pub(crate) enum VmError {
     Crashed(&'static str),
     #[error("the guest shut down; its restart policy is `always`")]
     GuestPoweredOff,
+    #[error("{0}; it is started again, and `hearth vm logs` shows its output")]
+    CommandFailed(String),
 }
 
 /// Why a migration, a move or a replication failed.

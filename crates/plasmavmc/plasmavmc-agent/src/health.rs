@@ -1,6 +1,7 @@
 //! The agent's health report for the monitor. The JSON field names must stay stable, because monitors of
 //! other releases read them.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Json;
@@ -81,9 +82,21 @@ pub(crate) async fn report(State(node): State<Arc<Node>>) -> Result<Json<Value>,
         "shared_mounted": storage.shared_mounted,
         "shared_volatility": storage.shared_volatility,
         "blocked_merges": node.blocked_merges.causes(),
+        "unavailable_hypervisors": unavailable_hypervisors(&node),
         "network": network,
         "network_probes": probes,
     })))
+}
+
+/// Returns the reason for each hypervisor that the operator has configured, but that this node does not offer.
+fn unavailable_hypervisors(node: &Node) -> BTreeMap<&'static str, String> {
+    let configured = node
+        .registry
+        .iter()
+        .filter(|backend| node.config.hypervisors.contains_key(backend.name()));
+    configured
+        .filter_map(|backend| Some((backend.name(), crate::host::unavailable_reason(node, &**backend)?)))
+        .collect()
 }
 
 /// Lists the RBD volumes. Returns `None` if Ceph is not configured or does not respond.

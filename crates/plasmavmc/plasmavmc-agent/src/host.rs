@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plasmavmc_client::agent::{HostDevice, HostFeature, HostInfo, RunningPlatform, VmSpec};
+use plasmavmc_client::container;
 use plasmavmc_hypervisor::{Hypervisor, Machine, Platform};
 
-use crate::node::Node;
+use crate::node::{DEFAULT_HYPERVISOR, Node};
 
 /// Interval between refreshes, which detect an upgraded QEMU. The KVM probe has its own, longer back-off.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
@@ -19,6 +20,7 @@ pub(crate) async fn refresh_periodically(node: Arc<Node>) {
             tokio::time::sleep(REFRESH_INTERVAL).await;
             for hypervisor in node.registry.iter() {
                 hypervisor.refresh().await;
+                hypervisor.probe().await;
             }
         }
     };
@@ -28,7 +30,33 @@ pub(crate) async fn refresh_periodically(node: Arc<Node>) {
     }
 }
 
-pub(crate) fn info(hypervisor: &dyn Hypervisor) -> Option<HostInfo> {
+/// Returns why this node does not offer a hypervisor to new VMs.
+pub(crate) fn unavailable_reason(node: &Node, hypervisor: &dyn Hypervisor) -> Option<String> {
+    let is_routed = node.network.has_firewall();
+    if !is_routed && !hypervisor.capabilities().user_network {
+        return Some("it needs the routed network, but this node uses user-mode networking".to_owned());
+    }
+    hypervisor.unavailable_reason()
+}
+
+/// Lists the hypervisors besides the default one, and containers, as features of the host.
+fn microvm_features(node: &Node) -> impl Iterator<Item = HostFeature> {
+    let others = node
+        .registry
+        .iter()
+        .filter(|hypervisor| hypervisor.name() != DEFAULT_HYPERVISOR);
+    let hypervisors = others.map(|hypervisor| HostFeature {
+        name: hypervisor.name().to_owned(),
+        missing: unavailable_reason(node, &**hypervisor),
+    });
+    let no_init = "this build has no `hearth-init`, which needs the static C library for x86-64";
+    hypervisors.chain([HostFeature {
+        name: container::FEATURE.to_owned(),
+        missing: (!plasmavmc_hypervisor::has_init()).then(|| no_init.to_owned()),
+    }])
+}
+
+pub(crate) fn info(node: &Node, hypervisor: &dyn Hypervisor) -> Option<HostInfo> {
     let host = hypervisor.host_info()?;
     let features = host.features.iter().map(|feature| HostFeature {
         name: feature.name.to_owned(),
@@ -50,7 +78,7 @@ pub(crate) fn info(hypervisor: &dyn Hypervisor) -> Option<HostInfo> {
         cpu_vendor: host.cpu_vendor.clone(),
         cpu_flags: host.cpu_flags.clone(),
         address_bits: host.address_bits,
-        features: features.collect(),
+        features: features.chain(microvm_features(node)).collect(),
         devices: devices.collect(),
     })
 }

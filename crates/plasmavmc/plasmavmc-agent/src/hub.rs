@@ -19,6 +19,7 @@ use plasmavmc_client::agent::agent_hub_client::AgentHubClient;
 use plasmavmc_client::agent::{
     AgentMessage, Assignment, Hello, HubMessage, Inventory, VolumeWorkResult, agent_message, hub_message,
 };
+use plasmavmc_client::container;
 use plasmavmc_hypervisor::{MachineId, host_boot_id};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::time::{Instant, timeout};
@@ -48,6 +49,7 @@ const FEATURES: &[&str] = &[
     plasmavmc_client::storage::PROTECTION_FEATURE,
     plasmavmc_client::startup::FEATURE,
     plasmavmc_client::update::REBUILD_FEATURE,
+    container::KERNEL_FEATURE,
     "pause",
     "resets",
     "volumes",
@@ -281,7 +283,16 @@ impl Session<'_> {
             features.push("isolated_guests");
         }
         features.extend(plasmavmc_hypervisor::kvm::firmware::host_features());
-        features.into_iter().map(str::to_owned).collect()
+        if plasmavmc_hypervisor::has_init() {
+            features.push(container::FEATURE);
+        }
+        let with_kernel = self
+            .node
+            .registry
+            .iter()
+            .filter(|hypervisor| hypervisor.has_node_kernel());
+        let kernels = with_kernel.map(|hypervisor| container::node_kernel_feature(hypervisor.name()));
+        features.into_iter().map(str::to_owned).chain(kernels).collect()
     }
 
     /// Queues the `Hello` message, followed by the inventory of this node's VMs. Records the inventory's

@@ -34,6 +34,7 @@ mod ceph;
 mod command;
 mod config;
 mod console;
+mod container;
 mod control;
 mod copy;
 mod disks;
@@ -330,7 +331,11 @@ async fn open_node(
         probe_cache_dir,
     };
     let registry = HypervisorRegistry::open(&host, &agent.hypervisors).await?;
-    for hypervisor in registry.iter() {
+    futures::future::join_all(registry.iter().map(|hypervisor| hypervisor.probe())).await;
+    for hypervisor in registry
+        .iter()
+        .filter(|hypervisor| hypervisor.unavailable_reason().is_none())
+    {
         let accelerator = hypervisor.accelerator();
         tracing::info!(
             hypervisor = hypervisor.name(),

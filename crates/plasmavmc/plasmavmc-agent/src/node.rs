@@ -198,6 +198,9 @@ impl Node {
         let named_pools = self.volumes.pool_usage().into_iter().skip(1);
         let (usable_pools, failed_pools): (Vec<_>, Vec<_>) =
             named_pools.partition(|pool| pool.error.is_empty());
+        let backends = self.registry.iter().map(|hypervisor| &**hypervisor);
+        let offered =
+            backends.filter(|hypervisor| crate::host::unavailable_reason(self, *hypervisor).is_none());
         NodeStatus {
             vcpus,
             memory_bytes: memory_mib << 20,
@@ -207,10 +210,10 @@ impl Node {
             accelerator_reason: accelerator.map_or_else(String::new, |a| a.reason.clone()),
             labels: self.config.labels.clone().into_iter().collect(),
             architecture: std::env::consts::ARCH.to_owned(),
-            hypervisors: self.registry.iter().map(|h| h.name().to_owned()).collect(),
+            hypervisors: offered.map(|hypervisor| hypervisor.name().to_owned()).collect(),
             cells,
             images: self.images.cached_digests(),
-            host: qemu.and_then(|qemu| crate::host::info(&**qemu)),
+            host: qemu.and_then(|qemu| crate::host::info(self, &**qemu)),
             pools: usable_pools
                 .into_iter()
                 .map(|pool| (pool.name, pool.total_bytes))

@@ -346,9 +346,7 @@ impl VmTable {
             .values()
             .filter(|entry| !entry.gone)
             .filter_map(|entry| entry.assignment.as_ref());
-        let images = assignments
-            .flat_map(|a| &a.spec)
-            .flat_map(|spec| spec.image.iter().chain(&spec.rescue).chain(spec.cdroms.values()));
+        let images = assignments.flat_map(|a| &a.spec).flat_map(|spec| spec.images());
         images.map(|image| image.sha256.to_ascii_lowercase()).collect()
     }
 

@@ -1001,7 +1001,7 @@ pub struct GuestCall {
     pub vm_id: ::prost::alloc::string::String,
     #[prost(uint32, tag = "3")]
     pub timeout_ms: u32,
-    #[prost(oneof = "guest_call::Request", tags = "4, 5, 6, 7, 8, 9, 10, 100")]
+    #[prost(oneof = "guest_call::Request", tags = "4, 5, 6, 7, 8, 9, 10, 11, 12, 100")]
     pub request: ::core::option::Option<guest_call::Request>,
 }
 /// Nested message and enum types in `GuestCall`.
@@ -1028,6 +1028,12 @@ pub mod guest_call {
         /// -> history
         #[prost(message, tag = "10")]
         History(super::HistoryRequest),
+        /// -> output (feature "containers")
+        #[prost(message, tag = "11")]
+        Output(super::OutputRequest),
+        /// for a container's command, by name or number (the same feature)
+        #[prost(string, tag = "12")]
+        Signal(::prost::alloc::string::String),
         /// -> pools (feature "disk_moves")
         #[prost(bool, tag = "100")]
         Pools(bool),
@@ -1055,6 +1061,8 @@ pub struct GuestReply {
         ::prost::alloc::string::String,
         UsagePoint,
     >,
+    #[prost(message, optional, tag = "9")]
+    pub output: ::core::option::Option<OutputReport>,
     #[prost(message, repeated, tag = "100")]
     pub pools: ::prost::alloc::vec::Vec<PoolUsage>,
 }
@@ -1411,6 +1419,44 @@ pub struct UsagePoint {
     /// averages in the order of UsageCounters, counters as rates per second; NaN: not measured
     #[prost(float, repeated, tag = "2")]
     pub values: ::prost::alloc::vec::Vec<f32>,
+}
+/// Reads the output of a container's command. The VM need not be running.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct OutputRequest {
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+    /// how long to wait for output, or for the command's end
+    #[prost(uint32, tag = "2")]
+    pub wait_ms: u32,
+    /// the output before `offset` may be overwritten
+    #[prost(bool, tag = "3")]
+    pub acknowledge: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OutputReport {
+    #[prost(message, repeated, tag = "1")]
+    pub chunks: ::prost::alloc::vec::Vec<output_report::Chunk>,
+    #[prost(uint64, tag = "2")]
+    pub next_offset: u64,
+    #[prost(uint64, tag = "3")]
+    pub end_offset: u64,
+    #[prost(bool, tag = "4")]
+    pub has_gap: bool,
+    /// this or `signal` is set once the command has ended and no output follows
+    #[prost(uint32, optional, tag = "5")]
+    pub exit_code: ::core::option::Option<u32>,
+    #[prost(uint32, optional, tag = "6")]
+    pub signal: ::core::option::Option<u32>,
+}
+/// Nested message and enum types in `OutputReport`.
+pub mod output_report {
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Chunk {
+        #[prost(bool, tag = "1")]
+        pub is_stderr: bool,
+        #[prost(bytes = "vec", tag = "2")]
+        pub data: ::prost::alloc::vec::Vec<u8>,
+    }
 }
 /// Generated client implementations.
 pub mod guest_calls_client {
@@ -2400,6 +2446,15 @@ pub struct VmSpec {
     /// serial number of the boot disk (the same feature)
     #[prost(string, optional, tag = "71")]
     pub root_serial: ::core::option::Option<::prost::alloc::string::String>,
+    /// a kernel image, in place of the node's kernel (feature "kernel_images")
+    #[prost(message, optional, tag = "190")]
+    pub kernel: ::core::option::Option<ImageRef>,
+    /// the root file system; the root disk holds the changes to it (feature "containers")
+    #[prost(message, optional, tag = "191")]
+    pub container_image: ::core::option::Option<ImageRef>,
+    /// with `container_image`: the REST API's `container`, completed from the image
+    #[prost(string, tag = "192")]
+    pub container_json: ::prost::alloc::string::String,
     /// the one that it last ran with; its settings may name another
     #[prost(string, optional, tag = "160")]
     pub pinned_machine_type: ::core::option::Option<::prost::alloc::string::String>,

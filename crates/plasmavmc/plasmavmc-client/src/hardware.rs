@@ -5,6 +5,7 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::container::{ContainerImage, KernelImage};
 use crate::settings::{VmDetails, VmSettings, is_default};
 use crate::{ClientError, PlasmaClient};
 
@@ -86,7 +87,7 @@ pub enum BootDevice {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum ImageKind {
-    /// A disk.
+    /// A disk, or a container or kernel image, which the image's `defaults` describe.
     #[default]
     Disk,
     /// A CD or DVD.
@@ -112,9 +113,31 @@ pub struct ImageDefaults {
     /// The additional disks of an appliance.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub data_disks: Vec<DataDisk>,
+    /// Name of the kernel image with which this one boots under `microvm` and `firecracker`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kernel: Option<String>,
+    /// Set for a container image.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub container: Option<ContainerImage>,
+    /// Set for a kernel image.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub kernel_image: Option<KernelImage>,
 }
 
 impl ImageDefaults {
+    /// Returns `container` or `kernel` for an image that is no disk. [`ImageKind`] has no such values, because
+    /// released clients could not list images any more.
+    #[must_use]
+    pub const fn special_kind(&self) -> Option<&'static str> {
+        match (&self.container, &self.kernel_image) {
+            (Some(_), _) => Some("container"),
+            (None, Some(_)) => Some("kernel"),
+            (None, None) => None,
+        }
+    }
+
     /// Returns whether the image specifies no defaults.
     #[must_use]
     pub fn is_empty(&self) -> bool {

@@ -26,6 +26,19 @@ pub struct LabelsUpdate {
     pub labels: BTreeMap<String, Option<String>>,
 }
 
+/// Changes to an image.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ImageUpdate {
+    /// Labels to set; `null` removes one. Others are kept.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub labels: BTreeMap<String, Option<String>>,
+    /// Name of the kernel image for new VMs under `microvm` and `firecracker`; empty for none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kernel: Option<String>,
+}
+
 /// The response of a list that returns all its items at once.
 #[derive(Serialize, Deserialize)]
 struct AllItems<T> {
@@ -88,7 +101,7 @@ impl PlasmaClient {
         &self,
         project: &Name,
         name: &ImageName,
-        update: &LabelsUpdate,
+        update: &ImageUpdate,
     ) -> Result<ImageDetails, ClientError> {
         self.update_labels(&format!("/v1/projects/{project}/images/{name}"), update)
             .await
@@ -97,7 +110,7 @@ impl PlasmaClient {
     pub async fn update_public_image(
         &self,
         name: &ImageName,
-        update: &LabelsUpdate,
+        update: &ImageUpdate,
     ) -> Result<Labeled<Image>, ClientError> {
         self.update_labels(&format!("/v1/images/{name}"), update).await
     }
@@ -116,7 +129,7 @@ impl PlasmaClient {
     async fn update_labels<T: DeserializeOwned + Serialize>(
         &self,
         path: &str,
-        update: &LabelsUpdate,
+        update: &impl Serialize,
     ) -> Result<T, ClientError> {
         let request = self.rest.request(Method::PATCH, path);
         self.mutate("changing labels", request.json(update)).await

@@ -30,6 +30,7 @@ pub mod backups;
 pub mod bridges;
 pub mod checksum;
 mod console;
+pub mod container;
 pub mod contents;
 pub mod current_usage;
 mod deprecated;

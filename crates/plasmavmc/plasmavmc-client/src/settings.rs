@@ -14,6 +14,7 @@ use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
 use crate::agent::VmSpec;
+use crate::container::{Container, ContainerDetails};
 use crate::hardware::{BootDevice, Cdrom, DataDisk, DiskBus, Firmware, GuestOs, NicModel};
 use crate::nics::{Nic, NicCreate};
 use crate::rest::{ClientError, PAGE_SIZE, PlasmaClient};
@@ -154,6 +155,12 @@ impl VmSettings {
 }
 
 impl VmSpec {
+    /// Returns the images that the guest needs while it runs.
+    pub fn images(&self) -> impl Iterator<Item = &crate::agent::ImageRef> {
+        let single_images = [&self.image, &self.rescue, &self.kernel, &self.container_image];
+        single_images.into_iter().flatten().chain(self.cdroms.values())
+    }
+
     /// Decodes the VM's settings.
     ///
     /// # Errors
@@ -189,6 +196,15 @@ pub struct VmConfig {
     /// Free-form notes about the VM.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub description: String,
+    /// Name of the kernel image. If `None`, that of the image is used, or else the node's kernel.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kernel: Option<String>,
+    /// How to run the image, if that is a container image.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub container: Option<Container>,
+    /// Seconds after which the VM is deleted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ttl_s: Option<u32>,
     /// Omits `vcpus` from the request, so that the default of the image or operating system applies.
     #[serde(skip)]
     pub default_vcpus: bool,
@@ -207,6 +223,9 @@ impl From<VmCreate> for VmConfig {
             data_disks: None,
             nics: Vec::new(),
             description: String::new(),
+            kernel: None,
+            container: None,
+            ttl_s: None,
             default_vcpus: false,
             default_memory: false,
         }
@@ -243,6 +262,9 @@ impl TryFrom<Map<String, Value>> for VmConfig {
         let description = fields.remove("description");
         let pool = fields.remove("pool");
         Ok(Self {
+            kernel: parse_if_present(fields.remove("kernel"))?,
+            container: parse_if_present(fields.remove("container"))?,
+            ttl_s: parse_if_present(fields.remove("ttl_s"))?,
             nics: parse_if_present(nics)?.unwrap_or_default(),
             settings: parse_if_present(settings)?.unwrap_or_default(),
             cdroms: parse_if_present(cdroms)?.unwrap_or_default(),
@@ -327,6 +349,16 @@ pub struct VmDetails {
     /// For a stopped VM: whether the guest crashed and the restart policy left it stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub crashed: Option<bool>,
+    /// Name of the kernel image that the VM boots.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kernel: Option<String>,
+    /// What the VM runs, if its image is a container image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    pub container: Option<ContainerDetails>,
+    /// When the VM's time to live ends, and it is deleted (RFC 3339).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_at: Option<String>,
     /// The last check of the root disk. Only get responses include it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
@@ -398,6 +430,9 @@ impl From<Vm> for VmDetails {
             owns_boot_volume: None,
             data_disks: Vec::new(),
             crashed: None,
+            kernel: None,
+            container: None,
+            expires_at: None,
             volume_class: None,
             node_selector: Default::default(),
             nics: Vec::new(),

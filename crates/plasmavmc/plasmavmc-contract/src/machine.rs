@@ -5,11 +5,14 @@
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use crate::wire::{
     BootSource, Drive, HugePages, Logger, MachineConfig, Metrics, MmdsConfig, NetworkInterface, VmState,
+    Vsock,
 };
 
 const MAX_VCPUS: u8 = 32;
@@ -54,6 +57,9 @@ pub(crate) struct Machine {
     drives: BTreeMap<String, bool>,
     /// The guest MAC address of each NIC, by interface id.
     nics: BTreeMap<String, Option<String>>,
+    /// The open tap devices, and the sockets of volumes and of the vsock device.
+    host_files: Vec<OwnedFd>,
+    is_halted: bool,
     log: Option<File>,
     metrics_path: Option<String>,
     /// Ticks left until the guest exits; set by Ctrl+Alt+Del.
@@ -70,6 +76,8 @@ impl Machine {
             boot_source: None,
             drives: BTreeMap::new(),
             nics: BTreeMap::new(),
+            host_files: Vec::new(),
+            is_halted: false,
             log: None,
             metrics_path: None,
             shutdown_ticks_left: None,
@@ -190,8 +198,16 @@ impl Machine {
                 "Drive config error: Unable to create the virtio block device: {reason}"
             ))
         };
-        // Only file-backed drives are supported. They need a path and `is_read_only`, and must not name a
-        // vhost-user socket.
+        if let (Some(socket), None, None) = (&drive.socket, &drive.path_on_host, drive.is_read_only) {
+            return match UnixStream::connect(socket) {
+                Ok(stream) => {
+                    self.host_files.push(stream.into());
+                    Ok(())
+                }
+                Err(error) => reject(&format!("Vhost-user error: {error}")),
+            };
+        }
+        // A drive without a vhost-user socket needs a path and `is_read_only`.
         let (Some(path), None) = (&drive.path_on_host, &drive.socket) else {
             return reject("invalid combination of fields");
         };
@@ -236,7 +252,26 @@ impl Machine {
                 return reject(format!("The MAC address is already in use: {mac}"));
             }
         }
+        match plasmavmc_hypervisor::tap::open(&nic.host_dev_name) {
+            Ok(tap) => self.host_files.push(tap.into()),
+            Err(error) => {
+                return reject(format!(
+                    "Could not create the network device: Open tap device failed: {error}"
+                ));
+            }
+        }
         self.nics.insert(nic.iface_id, nic.guest_mac);
+        Ok(())
+    }
+
+    /// The mock has no guest agent, so it accepts no connection.
+    pub(crate) fn set_vsock(&mut self, vsock: Vsock) -> Result<(), String> {
+        if vsock.guest_cid < 3 {
+            return Err("Vsock config error: invalid guest CID".to_owned());
+        }
+        let listener =
+            UnixListener::bind(&vsock.uds_path).map_err(|error| format!("Vsock config error: {error}"))?;
+        self.host_files.push(listener.into());
         Ok(())
     }
 
@@ -294,20 +329,35 @@ impl Machine {
         }
     }
 
-    /// Advances a running guest by one tick. Returns true when the guest has shut down.
-    fn tick(&mut self, number: u64) -> bool {
-        if self.state != State::Running {
-            return false;
+    /// Advances a running guest by one tick.
+    fn tick(&mut self, number: u64) {
+        if self.state != State::Running || self.is_halted {
+            return;
         }
         write_console(&format!("tick {number}\r\n"));
         match &mut self.shutdown_ticks_left {
-            Some(0) => true,
-            Some(ticks_left) => {
-                *ticks_left -= 1;
-                false
-            }
-            None => false,
+            Some(0) => self.handle_input("reboot"),
+            Some(ticks_left) => *ticks_left -= 1,
+            None => {}
         }
+    }
+
+    fn handle_input(&mut self, input: &str) {
+        match input.trim() {
+            "reboot" => self.reset("reboot: Restarting system"),
+            "panic" => self.reset("Kernel panic - not syncing: test\r\nRebooting in 1 seconds.."),
+            "poweroff" => {
+                write_console("[    1.000000] reboot: System halted\r\n");
+                self.is_halted = true;
+            }
+            _ => write_console(&format!("heard: {input}")),
+        }
+    }
+
+    fn reset(&mut self, last_words: &str) -> ! {
+        write_console(&format!("[    1.000000] {last_words}\r\n"));
+        self.log("Firecracker exiting successfully. exit_code=0");
+        std::process::exit(0)
     }
 }
 
@@ -320,7 +370,8 @@ fn write_console(text: &str) {
 /// Runs the simulated guest, which prints ticks while it is running and echoes console input. Exits the
 /// process when the guest shuts down.
 pub(crate) async fn run_guest(machine: Arc<Mutex<Machine>>) {
-    std::thread::spawn(echo_stdin);
+    let for_input = machine.clone();
+    std::thread::spawn(move || read_stdin(&for_input));
     let mut tick_count = 0;
     loop {
         tokio::time::sleep(TICK_INTERVAL).await;
@@ -328,17 +379,17 @@ pub(crate) async fn run_guest(machine: Arc<Mutex<Machine>>) {
         if machine.state == State::Running {
             tick_count += 1;
         }
-        if machine.tick(tick_count) {
-            machine.log("Firecracker exiting successfully. exit_code=0");
-            std::process::exit(0);
-        }
+        machine.tick(tick_count);
     }
 }
 
-fn echo_stdin() {
+fn read_stdin(machine: &Mutex<Machine>) {
     let mut buffer = [0; 256];
     while let Ok(count @ 1..) = std::io::stdin().read(&mut buffer) {
         let input = String::from_utf8_lossy(buffer.get(..count).unwrap_or_default()).into_owned();
-        write_console(&format!("heard: {input}"));
+        machine
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .handle_input(&input);
     }
 }

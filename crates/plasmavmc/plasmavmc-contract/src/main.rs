@@ -5,15 +5,14 @@
 //! ordering rule, and responds in Firecracker's format. It rejects anything that it does not know, so an
 //! omission makes it stricter than Firecracker, never more lenient.
 //!
-//! No real guest runs. While the machine is "running", the mock prints numbered ticks on the serial console,
-//! echoes its input, and exits on Ctrl+Alt+Del like a guest booted with `reboot=k`.
+//! No real guest runs. While the machine is "running", the mock prints numbered ticks on the serial console and
+//! echoes its input. It opens its tap as Firecracker does. The guest ends like Linux booted with `reboot=k panic=1`:
 //!
-//! ```text
-//!   NotStarted --InstanceStart--> Running <--PATCH /vm--> Paused
-//!                                    |  Ctrl+Alt+Del
-//!                                    v
-//!                              the process exits with 0
-//! ```
+//! | cause | on the console | the process |
+//! |---|---|---|
+//! | Ctrl+Alt+Del, or the input `reboot` | `reboot: Restarting system` | exits successfully |
+//! | the input `panic` | `Kernel panic - not syncing` | exits successfully |
+//! | the input `poweroff` | `reboot: System halted` | keeps running, and reports `Running` |
 
 #![allow(
     clippy::print_stdout,

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::machine::{Machine, State};
 use crate::wire::{
     Action, ActionType, ApiResponse, BootSource, Drive, Entropy, Logger, MachineConfig, Metrics, MmdsConfig,
-    NetworkInterface, Vm,
+    NetworkInterface, Serial, Vm, Vsock,
 };
 
 /// A parsed configuration change that has not been applied to the machine yet.
@@ -116,7 +116,9 @@ fn parse_config_change(
         ("boot-source", None) => deferred(parse_body::<BootSource>(body)?, Machine::set_boot),
         ("logger", None) => deferred(parse_body::<Logger>(body)?, Machine::set_logger),
         ("metrics", None) => deferred(parse_body::<Metrics>(body)?, Machine::set_metrics),
-        // The entropy device is only validated; the mock keeps no state for it.
+        ("vsock", None) => deferred(parse_body::<Vsock>(body)?, Machine::set_vsock),
+        // These two are only validated; the mock keeps no state for them.
+        ("serial", None) => deferred(parse_body::<Serial>(body)?, |_, _| Ok(())),
         ("entropy", None) => deferred(parse_body::<Entropy>(body)?, |_, _| Ok(())),
         ("drives", id) => {
             let id = validate_id(id)?;

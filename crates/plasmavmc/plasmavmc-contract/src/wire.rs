@@ -196,3 +196,17 @@ pub(crate) enum VmState {
 pub(crate) struct Vm {
     pub(crate) state: VmState,
 }
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Vsock {
+    pub(crate) guest_cid: u32,
+    pub(crate) uds_path: String,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Serial {
+    #[serde(rename = "rate_limiter")]
+    pub(crate) _rate_limiter: Option<TokenBucket>,
+}

@@ -8,16 +8,16 @@ use std::process::Command;
 use std::sync::Arc;
 
 use plasmavmc_hypervisor::fake::{FakeHost, FakeHypervisor};
-use plasmavmc_hypervisor::firecracker::Settings;
+use plasmavmc_hypervisor::firecracker::{Settings, toy_kernel};
 use plasmavmc_hypervisor::{
-    Accelerator, AcceleratorKind, AcceleratorPreference, Capabilities, DirectBoot, DiskSpec,
+    Accelerator, AcceleratorKind, AcceleratorPreference, Capabilities, DirectBoot, DiskSpec, ExitReason,
     FirecrackerBackend, HostSettings, Hypervisor, HypervisorRegistry, ImageFormat, KvmBackend, MachineId,
     MachineSpec, NetBackend, NicSpec,
 };
 use serde_json::json;
 
 use crate::suite::{self, BackendFixture, kill_process};
-use crate::{boot_sector, tiny, toy};
+use crate::{boot_sector, tiny};
 
 /// The binary of the Firecracker mock.
 const MOCK_FIRECRACKER: &str = env!("CARGO_BIN_EXE_firecracker-imitation");
@@ -50,6 +50,7 @@ fn machine_spec(name: &str, image: &Path, format: ImageFormat) -> MachineSpec {
         hardware: Default::default(),
         uuid: None,
         root_serial: None,
+        microvm: Default::default(),
     }
 }
 
@@ -99,6 +100,7 @@ async fn run_qemu_suite_with_boot_sector() {
         ready_marker: boot_sector::BOOT_MARKER,
         console_exchange: None,
         tick_marker: None,
+        endings: &[],
         // The machine's disk is a copy-on-write overlay of `image`. The guest never writes to that disk, so
         // it reads the replaced boot sector at its next start.
         disable_power_button: Box::new(move || boot_sector::write_unresponsive_guest(&image)),
@@ -163,7 +165,8 @@ async fn run_qemu_suite(name: &str, boot: Boot) {
         open: Box::new(move || {
             Arc::new(match &direct_boot {
                 Some(direct_boot) => {
-                    KvmBackend::microvm(&backend_root, tcg_accelerator(), direct_boot.clone()).unwrap()
+                    let qemu = KvmBackend::new(&backend_root, tcg_accelerator()).unwrap();
+                    qemu.microvm(&backend_root, Some(direct_boot.clone())).unwrap()
                 }
                 None => KvmBackend::new(&backend_root, tcg_accelerator()).unwrap(),
             })
@@ -174,6 +177,7 @@ async fn run_qemu_suite(name: &str, boot: Boot) {
         ready_marker: "tiny login: ",
         console_exchange: None, // console input is covered by tests/qemu.rs in the hypervisor crate
         tick_marker: None,
+        endings: &[],
         disable_power_button: Box::new(|| {}), // a guest that is still booting ignores the power button
         crash: Box::new(kill_process),
     };
@@ -199,6 +203,7 @@ async fn in_memory_backend_satisfies_contract() {
         ready_marker: "imitated console",
         console_exchange: None,
         tick_marker: None,
+        endings: &[],
         disable_power_button: Box::new(move || host_for_power_button.set_ignore_power_button(true)),
         crash: Box::new(move |_pid| host_for_crash.crash(&id)),
     };
@@ -223,6 +228,9 @@ async fn jailed_firecracker_satisfies_contract() {
 
 async fn run_mock_firecracker_suite(name: &str, jailer: Option<PathBuf>) {
     let jailed = jailer.is_some();
+    if !enter_network_namespace() {
+        return;
+    }
     if Command::new("qemu-img").arg("--version").output().is_err() {
         return println!("SKIPPED: `qemu-img` is not installed (package qemu-utils)");
     }
@@ -235,18 +243,11 @@ async fn run_mock_firecracker_suite(name: &str, jailer: Option<PathBuf>) {
     let mut spec = machine_spec(name, &raw_image(dir.path()), ImageFormat::Raw);
     spec.disk.size_bytes = 8 << 20;
     spec.seed = Some(seed);
-    // The mock does not open the TAP device, so it validates this NIC but does not require the device to
-    // exist.
-    spec.nic = Some(NicSpec {
-        mac: "02:00:00:00:00:0a".to_owned(),
-        backend: NetBackend::Tap {
-            ifname: "hearth0a".to_owned(),
-        },
-    });
+    spec.nic = Some(create_tap());
     let settings = Settings {
         program: MOCK_FIRECRACKER.into(),
         jailer,
-        kernel,
+        kernel: Some(kernel),
         initrd: None,
         boot_args: "console=ttyS0 reboot=k panic=1".to_owned(),
     };
@@ -260,6 +261,11 @@ async fn run_mock_firecracker_suite(name: &str, jailer: Option<PathBuf>) {
         ready_marker: "imitation: kernel is up",
         console_exchange: Some(("hello\n", "heard: hello")),
         tick_marker: Some("tick "),
+        endings: &[
+            ("poweroff\n", ExitReason::PoweredOff),
+            ("panic\n", ExitReason::Crashed),
+            ("reboot\n", ExitReason::Rebooted),
+        ],
         // The suite stops this guest with a grace period of zero, which the mock's shutdown always exceeds.
         disable_power_button: Box::new(|| {}),
         crash: Box::new(move |pid| {
@@ -270,6 +276,27 @@ async fn run_mock_firecracker_suite(name: &str, jailer: Option<PathBuf>) {
         }),
     };
     suite::run(&fixture).await;
+}
+
+/// Gives this thread and the processes that it starts a network of their own, for taps. Returns `false`, and skips
+/// the test, without the privilege for that.
+pub(crate) fn enter_network_namespace() -> bool {
+    let result = nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET);
+    if result.is_err() {
+        test_env::unsupported("a tap needs root");
+    }
+    result.is_ok()
+}
+
+/// Creates a tap as the agent does: without an owner.
+fn create_tap() -> NicSpec {
+    let ifname = "hearth0a".to_owned();
+    let multiqueue = false;
+    plasmavmc_hypervisor::tap::create(&ifname, multiqueue).unwrap();
+    NicSpec {
+        mac: "02:00:00:00:00:0a".to_owned(),
+        backend: NetBackend::Tap { ifname },
+    }
 }
 
 fn runs_as_other_user(pid: u32) -> bool {
@@ -290,29 +317,38 @@ async fn real_firecracker_satisfies_contract() {
     }
     let dir = tempfile::tempdir().unwrap();
     let kernel = dir.path().join("kernel");
-    std::fs::write(&kernel, toy::kernel()).unwrap();
+    std::fs::write(&kernel, toy_kernel::kernel()).unwrap();
     let settings = Settings {
         program: program.canonicalize().unwrap(),
         jailer: None,
-        kernel,
+        kernel: Some(kernel),
         initrd: None,
         boot_args: "console=ttyS0 reboot=k panic=1".to_owned(),
     };
     let mut spec = machine_spec("contract-real", &raw_image(dir.path()), ImageFormat::Raw);
     // The guest ignores its cloud-init seed drive, so any file will do.
     spec.seed = Some(raw_image(dir.path()));
+    if !enter_network_namespace() {
+        return;
+    }
+    spec.nic = Some(create_tap());
+    let is_jailed = settings.program.with_file_name("jailer").exists();
     let root = long_root(dir.path());
     let backend_root = root.clone();
     let fixture = BackendFixture {
         open: Box::new(move || Arc::new(FirecrackerBackend::new(&backend_root, settings.clone()).unwrap())),
         spec,
         root: Some(root),
-        boot_marker: toy::BOOT_MARKER,
-        ready_marker: toy::BOOT_MARKER,
+        boot_marker: toy_kernel::BOOT_MARKER,
+        ready_marker: toy_kernel::BOOT_MARKER,
         console_exchange: None,
-        tick_marker: Some(toy::TICK_MARKER),
+        tick_marker: Some(toy_kernel::TICK_MARKER),
+        endings: &[],
         disable_power_button: Box::new(|| {}),
-        crash: Box::new(kill_process),
+        crash: Box::new(move |pid| {
+            assert_eq!(runs_as_other_user(pid), is_jailed);
+            kill_process(pid);
+        }),
     };
     suite::run(&fixture).await;
 }
@@ -330,9 +366,9 @@ async fn registry_selects_additional_backend_by_name() {
     };
     let settings = BTreeMap::from([(IN_MEMORY_BACKEND.to_owned(), json!({}))]);
     let registry = HypervisorRegistry::open(&host, &settings).await.unwrap();
-    // The default backend, `kvm`, is registered even if the configuration does not name it.
+    // QEMU's backends are registered even if the configuration does not name them.
     let names: Vec<_> = registry.iter().map(|backend| backend.name()).collect();
-    assert_eq!(names, [IN_MEMORY_BACKEND, "kvm"]);
+    assert_eq!(names, [IN_MEMORY_BACKEND, "kvm", "microvm"]);
 
     // The selected backend takes a machine through its lifecycle.
     let backend = registry.get(IN_MEMORY_BACKEND).unwrap().clone();
@@ -354,7 +390,7 @@ async fn firecracker_reports_and_enforces_its_capabilities() {
     let settings = Settings {
         program: MOCK_FIRECRACKER.into(),
         jailer: None,
-        kernel,
+        kernel: Some(kernel),
         initrd: None,
         boot_args: String::new(),
     };
@@ -387,4 +423,30 @@ async fn firecracker_reports_and_enforces_its_capabilities() {
         "{error}"
     );
     assert!(backend.inventory().unwrap().machines.is_empty());
+}
+
+#[tokio::test]
+async fn firecracker_is_offered_only_after_it_has_started_a_machine() {
+    let dir = tempfile::tempdir().unwrap();
+    let truncated_bzimage = dir.path().join("vmlinuz");
+    std::fs::write(&truncated_bzimage, [&[0; 0x202][..], b"HdrS"].concat()).unwrap();
+    for (program, kernel, problem) in [
+        (MOCK_FIRECRACKER, None, None),
+        ("/bin/false", None, Some("firecracker failed")),
+        (
+            MOCK_FIRECRACKER,
+            Some(truncated_bzimage),
+            Some("the bzImage is truncated"),
+        ),
+    ] {
+        let settings = serde_json::from_value(json!({ "program": program, "kernel": kernel })).unwrap();
+        let backend = FirecrackerBackend::new(&dir.path().join("vms"), settings).unwrap();
+        assert!(backend.unavailable_reason().is_some(), "offered before its probe");
+        backend.probe().await;
+        match (backend.unavailable_reason(), problem) {
+            (Some(reason), Some(problem)) => assert!(reason.contains(problem), "{reason}"),
+            (reason, problem) => assert_eq!(reason.as_deref(), problem),
+        }
+        assert!(!dir.path().join("vms.probe").exists());
+    }
 }

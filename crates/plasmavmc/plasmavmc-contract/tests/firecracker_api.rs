@@ -73,7 +73,7 @@ impl MockFirecracker {
     fn send_all(&self, sequence: &[Request]) -> Result<(), String> {
         for request in sequence {
             let body = request.body.as_ref().map_or_else(String::new, Value::to_string);
-            let response = self.send(request.method, request.path, &body);
+            let response = self.send(request.method, &request.path, &body);
             match response.status {
                 200 | 204 => {}
                 400 => return Err(response.body["fault_message"].as_str().unwrap().to_owned()),
@@ -128,17 +128,21 @@ fn backend_requests(dir: &Path) -> Vec<Request> {
         hardware: Default::default(),
         uuid: None,
         root_serial: None,
+        microvm: Default::default(),
     };
     let boot = DirectBoot {
         kernel: dir.join("kernel"),
         initrd: None,
         args: "console=ttyS0 reboot=k".to_owned(),
     };
-    requests(&spec, &boot).unwrap()
+    requests(&spec, &boot, &Default::default()).unwrap()
 }
 
 #[test]
 fn accepts_backend_requests_and_tracks_vm_state() {
+    if !crate::contract::enter_network_namespace() {
+        return;
+    }
     let mock = MockFirecracker::start();
     let sequence = backend_requests(mock.dir.path());
     assert_eq!(mock.send("GET", "/", "").body["state"], "Not started");
@@ -408,7 +412,7 @@ const INVALID_REQUEST_CASES: &[InvalidRequestCase] = &[
         |sequence| {
             sequence[0] = Request {
                 method: "GET",
-                path: "/",
+                path: "/".to_owned(),
                 body: Some(json!({})),
             }
         },
@@ -424,7 +428,7 @@ const INVALID_REQUEST_CASES: &[InvalidRequestCase] = &[
 fn put(path: &'static str, body: Value) -> Request {
     Request {
         method: "PUT",
-        path,
+        path: path.to_owned(),
         body: Some(body),
     }
 }
@@ -432,13 +436,16 @@ fn put(path: &'static str, body: Value) -> Request {
 fn pause_request() -> Request {
     Request {
         method: "PATCH",
-        path: "/vm",
+        path: "/vm".to_owned(),
         body: Some(json!({"state": "Paused"})),
     }
 }
 
 #[test]
 fn rejects_each_invalid_request_with_expected_message() {
+    if !crate::contract::enter_network_namespace() {
+        return;
+    }
     for (description, mutate, expected) in INVALID_REQUEST_CASES {
         let mock = MockFirecracker::start();
         let mut sequence = backend_requests(mock.dir.path());

@@ -12,5 +12,3 @@ mod suite;
 mod sweep;
 #[path = "../../plasmavmc-hypervisor/tests/support/tiny.rs"]
 mod tiny;
-#[path = "support/toy.rs"]
-mod toy;

@@ -251,14 +251,14 @@ pub(crate) fn migration_report(progress: &agent::Passage) -> MigrationReport {
 
 /// Estimates the encoded size of an assignment, in bytes.
 fn estimated_size(assignment: &Assignment) -> usize {
-    /// Upper bound on the encoded size of all fields except SSH keys, user data, snapshots and secondary
+    /// Upper bound on the encoded size of all fields except SSH keys, user data, the container, snapshots and secondary
     /// NICs. Names are at most 63 bytes long.
     const BASE_BYTES: usize = 4096;
     const BYTES_PER_SNAPSHOT: usize = 512;
     const BYTES_PER_NIC: usize = 2048;
     let mut bytes = BASE_BYTES;
     if let Some(spec) = &assignment.spec {
-        bytes += spec.user_data.len();
+        bytes += spec.user_data.len() + spec.container_json.len();
         bytes += spec.ssh_keys.iter().map(String::len).sum::<usize>();
         bytes += spec.secondary_nics.len() * BYTES_PER_NIC;
     }
@@ -345,6 +345,9 @@ fn vm_spec(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> VmSpec {
         pinned_machine_type: vm.pinned_machine_type.clone(),
         restart: restart.into(),
         rescue: vm.rescue.as_ref().map(image_ref),
+        kernel: vm.microvm.kernel.as_ref().map(image_ref),
+        container_image: vm.microvm.container_image().map(image_ref),
+        container_json: container_json(vm),
         cdroms: vm
             .cdroms
             .iter()
@@ -364,6 +367,20 @@ fn vm_spec(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> VmSpec {
             .map(volume_message)
             .collect(),
     }
+}
+
+/// Mounts belong to volumes by position. The assignment lacks a volume that is being detached, and so must lack
+/// its mount.
+fn container_json(vm: &VmRecord) -> String {
+    let Some(container) = &vm.microvm.container else {
+        return String::new();
+    };
+    let mut settings = container.settings.clone();
+    let mut volumes = vm.volumes.iter();
+    settings
+        .mounts
+        .retain(|_| volumes.next().is_none_or(|volume| !volume.detaching));
+    serde_json::json!(settings).to_string()
 }
 
 fn to_string_or_empty(value: Option<impl ToString>) -> String {

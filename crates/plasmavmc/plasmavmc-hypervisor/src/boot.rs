@@ -3,22 +3,35 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use crate::{HypervisorError, MachineSpec};
 
-/// The kernel that all guests of a backend boot.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+/// A kernel that a machine boots.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DirectBoot {
-    /// The kernel image: an ELF `vmlinux`, or a bzImage if the hypervisor supports it.
+    /// An ELF `vmlinux` or a bzImage.
     pub kernel: PathBuf,
     /// The initial RAM disk, if the kernel needs one.
-    #[serde(default)]
     pub initrd: Option<PathBuf>,
     /// The kernel command line. It must name the root file system and the console `ttyS0`.
-    #[serde(rename = "boot_args", default = "default_args")]
     pub args: String,
+}
+
+/// The table `[agent.hypervisors.microvm]`: the kernel for VMs that have no kernel image.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct MicrovmSettings {
+    kernel: Option<PathBuf>,
+    initrd: Option<PathBuf>,
+    #[serde(default = "default_args")]
+    boot_args: String,
+}
+
+impl MicrovmSettings {
+    pub(crate) fn node_kernel(self) -> Result<Option<DirectBoot>, HypervisorError> {
+        DirectBoot::from_settings(self.kernel, self.initrd, self.boot_args)
+    }
 }
 
 fn default_args() -> String {
@@ -26,6 +39,19 @@ fn default_args() -> String {
 }
 
 impl DirectBoot {
+    pub(crate) fn from_settings(
+        kernel: Option<PathBuf>,
+        initrd: Option<PathBuf>,
+        args: String,
+    ) -> Result<Option<Self>, HypervisorError> {
+        if kernel.is_none() && initrd.is_some() {
+            return Err(HypervisorError::Invalid(
+                "the setting `initrd` needs `kernel`".to_owned(),
+            ));
+        }
+        Ok(kernel.map(|kernel| Self { kernel, initrd, args }))
+    }
+
     pub(crate) fn check(&self, hypervisor: &str) -> Result<(), HypervisorError> {
         let mut files = std::iter::once(&self.kernel).chain(&self.initrd);
         files.try_for_each(|file| check_file(file, hypervisor))

@@ -43,6 +43,10 @@ pub enum RunState {
     Gone,
 }
 
+/// Reasons of [`RunState::Paused`]. The first is QEMU's name.
+pub(crate) const GUEST_PANICKED: &str = "guest-panicked";
+pub(crate) const VOLUMES_LOST: &str = "volumes-lost";
+
 impl RunState {
     /// Returns the reason if the guest has crashed while its process is still alive. Such a machine can only
     /// be ended.
@@ -50,7 +54,8 @@ impl RunState {
     pub fn crash_reason(&self) -> Option<&'static str> {
         let Self::Paused(reason) = self else { return None };
         match reason.as_str() {
-            "guest-panicked" => Some("the guest's kernel panicked"),
+            GUEST_PANICKED => Some("the guest's kernel panicked"),
+            VOLUMES_LOST => Some("the process that serves the guest's volumes has exited"),
             "watchdog" => Some("the guest's watchdog expired"),
             "internal-error" => Some("KVM reported an internal error"),
             _ => None,
@@ -86,7 +91,7 @@ pub struct Capabilities {
     /// Whether [`crate::NetBackend::User`] is supported.
     pub user_network: bool,
     /// Whether a guest can reboot itself within the same machine. If not, a reboot from inside ends the
-    /// machine as if the guest had powered off.
+    /// machine with [`ExitReason::Rebooted`].
     pub reboot_by_guest: bool,
     /// Whether [`Machine::reset`] keeps the process. If not, it starts a new process with a new pid.
     pub reset_in_place: bool,
@@ -493,6 +498,27 @@ pub trait Hypervisor: Send + Sync + fmt::Debug {
     /// KVM probe when that is due. The owner calls this periodically.
     fn refresh(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
+    }
+    /// Tries to start a machine, unless that has succeeded before. The owner calls this before it offers the
+    /// backend, and then periodically.
+    fn probe(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
+    }
+    /// Returns why the backend must not get new VMs. It still manages those that it has.
+    fn unavailable_reason(&self) -> Option<String> {
+        None
+    }
+    /// Whether the node has a kernel for the backend's VMs that bring none.
+    fn has_node_kernel(&self) -> bool {
+        false
+    }
+    /// Opens the exchange disk of a container, which has its output and exit status.
+    ///
+    /// # Errors
+    /// Fails with [`io::ErrorKind::NotFound`] unless the machine is a container that has been started.
+    fn open_exchange(&self, id: &MachineId) -> io::Result<plasmavmc_init::exchange::Exchange> {
+        let root_file = self.root_file(id).ok_or(io::ErrorKind::NotFound)?;
+        plasmavmc_init::exchange::Exchange::open(&root_file.with_file_name(crate::microvm::EXCHANGE_FILE))
     }
     /// Creates the root disk if it does not exist, then starts the machine as a detached process.
     ///

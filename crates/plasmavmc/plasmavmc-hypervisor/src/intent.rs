@@ -27,6 +27,10 @@ pub enum ExitReason {
     PoweredOff,
     /// The owner terminated the process while the guest was running.
     Forced,
+    /// The guest has rebooted, which ends the process of some hypervisors. It must be started again. The record
+    /// says `forced`, which every release reads and treats in that way.
+    #[serde(rename(serialize = "forced"))]
+    Rebooted,
     /// The process exited without the owner terminating it.
     Crashed,
     /// The host has rebooted since the machine was started.

@@ -40,6 +40,7 @@ pub mod kvm;
 mod live_disks;
 mod machine_dirs;
 mod machine_user;
+mod microvm;
 mod movable;
 mod nic_spec;
 #[cfg(test)]
@@ -70,6 +71,7 @@ pub use hypervisor::{
 };
 pub use intent::ExitReason;
 pub use kvm::KvmBackend;
+pub use microvm::{ContainerSpec, MicroVmSpec, has_init};
 pub use movable::{MovableMachine, movable_machines};
 pub use nic_spec::{Forward, NetBackend, NicId, NicSpec, SecondaryNic};
 pub use process::{ProcessIdentity, cpu_time_ms, host_boot_id};

@@ -66,6 +66,10 @@ impl MachineDirs {
         Ok(Self { root, claimed_dir })
     }
 
+    pub(crate) fn root(&self) -> &Path {
+        &self.root
+    }
+
     pub(crate) fn dir_of(&self, id: &MachineId) -> PathBuf {
         self.root.join(id.as_str())
     }

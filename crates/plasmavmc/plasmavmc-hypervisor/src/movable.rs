@@ -115,6 +115,7 @@ mod tests {
             hardware: Default::default(),
             uuid: None,
             root_serial: None,
+            microvm: Default::default(),
         };
         let mut intent = Intent::new(spec, "tcg", host_boot_id());
         intent.run = Some(RunRecord {

@@ -74,6 +74,11 @@ impl ProcessIdentity {
         self.signal(Signal::SIGKILL)
     }
 
+    /// Sends `SIGTERM`, unless the process has already exited.
+    pub(crate) fn terminate(&self) -> Result<(), Errno> {
+        self.signal(Signal::SIGTERM)
+    }
+
     /// Sends `SIGSTOP`, unless the process has already exited.
     pub fn pause(&self) -> Result<(), Errno> {
         self.signal(Signal::SIGSTOP)

@@ -1,6 +1,6 @@
 //! The registry of backends by name. This is the only module that knows all of them.
 //!
-//! To add a backend, write a module that implements [`Hypervisor`] and add a match arm to [`open_backend`].
+//! To add a backend, write a module that implements [`Hypervisor`] and add a match arm to [`HypervisorRegistry::open`].
 //! Users of this crate pass backend names and settings through without interpreting them.
 
 use std::collections::BTreeMap;
@@ -10,12 +10,13 @@ use std::sync::Arc;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::kvm::probe;
+use crate::boot::MicrovmSettings;
+use crate::kvm::{self, MICROVM, probe};
 use crate::{AcceleratorPreference, FirecrackerBackend, Hypervisor, HypervisorError, KvmBackend};
 
 /// The backend that is used when none is named.
 const DEFAULT_BACKEND: &str = "kvm";
-/// The names that [`open_backend`] accepts.
+/// The names that [`HypervisorRegistry::open`] accepts.
 #[cfg(not(feature = "fake"))]
 const KNOWN_BACKENDS: &[&str] = &["firecracker", "kvm", "microvm"];
 #[cfg(feature = "fake")]
@@ -34,7 +35,8 @@ pub struct HostSettings {
     pub probe_cache_dir: PathBuf,
 }
 
-/// The hypervisors of this host. Only backends that can actually run are registered.
+/// The hypervisors of this host. A backend that cannot start machines says so in
+/// [`Hypervisor::unavailable_reason`].
 #[derive(Debug, Clone, Default)]
 pub struct HypervisorRegistry {
     backends: BTreeMap<&'static str, Arc<dyn Hypervisor>>,
@@ -46,25 +48,62 @@ impl HypervisorRegistry {
         Self::default()
     }
 
-    /// Opens the `kvm` backend and every backend that `settings` names, each with its own settings.
+    /// Opens QEMU's two backends, and every other backend that `settings` names.
     ///
     /// # Errors
-    /// Fails on an unknown backend name, on unknown settings, and if a backend cannot run on this host. No
-    /// backend is skipped silently.
+    /// Fails on an unknown backend name, on unknown settings, and if a configured file is missing.
     pub async fn open(
         host: &HostSettings,
         settings: &BTreeMap<String, Value>,
     ) -> Result<Self, HypervisorError> {
-        let mut registry = Self::new();
         let empty_settings = Value::Object(serde_json::Map::new());
-        let qemu_settings = settings.get(DEFAULT_BACKEND).unwrap_or(&empty_settings);
-        // The default backend is opened even if it has no settings. If it has any, the loop below opens it.
-        if !settings.contains_key(DEFAULT_BACKEND) {
-            registry.register(open_backend(DEFAULT_BACKEND, host, &empty_settings, qemu_settings).await?);
-        }
+        let settings_of = |name| settings.get(name).unwrap_or(&empty_settings);
+        let qemu_settings: kvm::Settings = parse_settings(DEFAULT_BACKEND, settings_of(DEFAULT_BACKEND))?;
+        let microvm_settings: MicrovmSettings = parse_settings(MICROVM, settings_of(MICROVM))?;
+        let accelerator = probe::decide(
+            host.accelerator,
+            host.probe_image.as_deref(),
+            &host.probe_cache_dir,
+        )
+        .await?;
+        let root = backend_dir(&host.data_dir, DEFAULT_BACKEND);
+        let qemu = KvmBackend::with_settings(&root, accelerator, qemu_settings.clone())?;
+        let qemu = Arc::new(qemu.with_host_probed(host).await);
+
+        let mut registry = Self::new();
+        let microvm_root = backend_dir(&host.data_dir, MICROVM);
+        registry.register(Arc::new(
+            qemu.microvm(&microvm_root, microvm_settings.node_kernel()?)?,
+        ));
         for (name, backend_settings) in settings {
-            registry.register(open_backend(name, host, backend_settings, qemu_settings).await?);
+            let root = backend_dir(&host.data_dir, name);
+            match name.as_str() {
+                DEFAULT_BACKEND | MICROVM => {}
+                "firecracker" => {
+                    let mut backend =
+                        FirecrackerBackend::new(&root, parse_settings(name, backend_settings)?)?;
+                    backend = backend.with_limits(qemu_settings.clone());
+                    if boots_linux_to_probe_kvm(host) {
+                        backend = backend.requiring_kvm_of(qemu.clone());
+                    }
+                    registry.register(Arc::new(backend));
+                }
+                // An in-memory backend for tests, which runs no guests.
+                #[cfg(feature = "fake")]
+                "imitation" => {
+                    let NoSettings {} = parse_settings(name, backend_settings)?;
+                    let host = crate::fake::FakeHost::new();
+                    registry.register(Arc::new(crate::fake::FakeHypervisor::named("imitation", host)));
+                }
+                other => {
+                    return Err(HypervisorError::Unknown {
+                        name: other.to_owned(),
+                        available: KNOWN_BACKENDS.join(", "),
+                    });
+                }
+            }
         }
+        registry.register(qemu);
         Ok(registry)
     }
 
@@ -96,50 +135,10 @@ impl HypervisorRegistry {
     }
 }
 
-/// Opens one backend in its own directory. `microvm` also uses the QEMU settings of the `kvm` backend.
-async fn open_backend(
-    name: &str,
-    host: &HostSettings,
-    settings: &Value,
-    qemu_settings: &Value,
-) -> Result<Arc<dyn Hypervisor>, HypervisorError> {
-    let root = backend_dir(&host.data_dir, name);
-    // The future is awaited only for the QEMU backends, so no other backend causes a KVM probe.
-    let decide_accelerator = probe::decide(
-        host.accelerator,
-        host.probe_image.as_deref(),
-        &host.probe_cache_dir,
-    );
-    match name {
-        "kvm" => {
-            let settings = parse_settings(name, settings)?;
-            let accelerator = decide_accelerator.await?;
-            let backend = KvmBackend::with_settings(&root, accelerator, settings)?;
-            Ok(Arc::new(backend.with_host_probed(host).await))
-        }
-        "microvm" => {
-            let boot = parse_settings(name, settings)?;
-            let accelerator = decide_accelerator.await?;
-            let qemu_settings = parse_settings(DEFAULT_BACKEND, qemu_settings)?;
-            let backend = KvmBackend::with_settings(&root, accelerator, qemu_settings)?.into_microvm(boot)?;
-            Ok(Arc::new(backend.with_host_probed(host).await))
-        }
-        "firecracker" => {
-            let settings = parse_settings(name, settings)?;
-            Ok(Arc::new(FirecrackerBackend::new(&root, settings)?))
-        }
-        // An in-memory backend for tests, which runs no guests.
-        #[cfg(feature = "fake")]
-        "imitation" => {
-            let NoSettings {} = parse_settings(name, settings)?;
-            let host = crate::fake::FakeHost::new();
-            Ok(Arc::new(crate::fake::FakeHypervisor::named("imitation", host)))
-        }
-        other => Err(HypervisorError::Unknown {
-            name: other.to_owned(),
-            available: KNOWN_BACKENDS.join(", "),
-        }),
-    }
+/// Whether QEMU's accelerator shows if Linux boots under this host's KVM. On some nested hosts only toy kernels do.
+fn boots_linux_to_probe_kvm(host: &HostSettings) -> bool {
+    let has_image = host.probe_image.as_ref().is_some_and(|image| image.exists());
+    host.accelerator == AcceleratorPreference::Auto && has_image
 }
 
 #[cfg(feature = "fake")]
@@ -217,6 +216,7 @@ mod tests {
             .await
             .unwrap();
         assert_eq!(registry.get("").unwrap().name(), "kvm");
+        assert!(!registry.get("microvm").unwrap().has_node_kernel());
         assert!(registry.get("firecracker").is_err());
 
         let kernel = dir.path().join("kernel");

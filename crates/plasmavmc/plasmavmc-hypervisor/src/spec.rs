@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::disk_spec::{DiskId, DiskSpec};
 use crate::nic_spec::{NetBackend, NicSpec, SecondaryNic, validate_nic};
-use crate::{Hardware, HypervisorError};
+use crate::{Hardware, HypervisorError, MicroVmSpec};
 
 /// The minimum memory of a guest. Kernels do not boot with less.
 const MIN_MEMORY_MIB: u64 = 32;
@@ -133,6 +133,8 @@ pub struct MachineSpec {
     /// Overrides the serial number of the boot disk.
     #[serde(default)]
     pub root_serial: Option<String>,
+    #[serde(default, skip_serializing_if = "MicroVmSpec::is_default")]
+    pub microvm: MicroVmSpec,
 }
 
 impl MachineSpec {
@@ -156,8 +158,8 @@ impl MachineSpec {
         self.seed.is_some() && self.seed_url.is_some()
     }
 
-    /// Rejects non-default hardware, volumes and rescue images, for backends that support only a root disk.
-    pub(crate) fn require_root_disk_only(&self, hypervisor: &'static str) -> Result<(), HypervisorError> {
+    /// Rejects what a machine without firmware cannot have.
+    pub(crate) fn check_microvm(&self, hypervisor: &'static str) -> Result<(), HypervisorError> {
         if !self.hardware.is_default() {
             return Err(HypervisorError::Unsupported {
                 hypervisor,
@@ -166,12 +168,10 @@ impl MachineSpec {
                         .to_owned(),
             });
         }
-        let uses_other_disks =
-            !self.volumes.is_empty() || self.boot_volume.is_some() || self.rescue.is_some();
-        if uses_other_disks {
+        if self.boot_volume.is_some() || self.rescue.is_some() {
             return Err(HypervisorError::Unsupported {
                 hypervisor,
-                operation: "use volumes or a rescue image; use `kvm`".to_owned(),
+                operation: "boot from a volume or a rescue image; use `kvm`".to_owned(),
             });
         }
         Ok(())

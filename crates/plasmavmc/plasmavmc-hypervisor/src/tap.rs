@@ -6,7 +6,7 @@ use std::os::fd::AsRawFd;
 
 use nix::libc::{EINVAL, IFF_MULTI_QUEUE, IFF_NO_PI, IFF_TAP, IFF_VNET_HDR, c_int, c_short};
 
-use ioctl::{InterfaceRequest, tun_set_iff, tun_set_persist};
+use ioctl::{InterfaceRequest, tun_set_iff, tun_set_owner, tun_set_persist};
 
 /// The size of a network device name, including its terminating NUL (`IFNAMSIZ`).
 const NAME_BYTES: usize = 16;
@@ -27,6 +27,10 @@ mod ioctl {
         tun_set_iff,
         nix::request_code_write!(b'T', 202, size_of::<c_int>()),
         InterfaceRequest
+    );
+    nix::ioctl_write_int_bad!(
+        tun_set_owner,
+        nix::request_code_write!(b'T', 204, size_of::<c_int>())
     );
     nix::ioctl_write_int_bad!(
         tun_set_persist,
@@ -68,6 +72,14 @@ pub fn create(name: &str, multiqueue: bool) -> io::Result<()> {
     let device = open_queue(name, if multiqueue { IFF_MULTI_QUEUE } else { 0 })?;
     // SAFETY: the descriptor is open and attached to the device; the argument is a plain number.
     unsafe { tun_set_persist(device.as_raw_fd(), 1) }?;
+    Ok(())
+}
+
+/// Lets an unprivileged process of user `uid` open a single-queue tap device by its name.
+pub(crate) fn set_owner(name: &str, uid: u32) -> io::Result<()> {
+    let device = open_queue(name, 0)?;
+    // SAFETY: the descriptor is open and attached to the device; the argument is a plain number.
+    unsafe { tun_set_owner(device.as_raw_fd(), uid.cast_signed()) }?;
     Ok(())
 }
 

@@ -74,6 +74,7 @@ fn spec(image: &Path, host: Ipv4Addr) -> MachineSpec {
         hardware: Default::default(),
         uuid: None,
         root_serial: None,
+        microvm: Default::default(),
     }
 }
 

@@ -77,6 +77,7 @@ pub(crate) fn spec(dir: &Path, epoch: u64, volumes: &[VolumeDisk]) -> MachineSpe
         hardware: Default::default(),
         uuid: None,
         root_serial: None,
+        microvm: Default::default(),
     }
 }
 

@@ -44,6 +44,7 @@ pub(crate) fn spec(name: &str, image: &Path, volumes: Vec<VolumeDisk>) -> Machin
         hardware: Default::default(),
         uuid: None,
         root_serial: None,
+        microvm: Default::default(),
     }
 }
 

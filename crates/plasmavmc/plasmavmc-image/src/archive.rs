@@ -20,6 +20,16 @@ pub(crate) struct Member {
     pub(crate) path: PathBuf,
 }
 
+impl Member {
+    /// Finds a member by a name that may begin with `./` on either side.
+    pub(crate) fn find<'a>(members: &'a [Self], name: &str) -> Option<&'a Self> {
+        let name = name.trim_start_matches("./");
+        members
+            .iter()
+            .rfind(|member| member.name.trim_start_matches("./") == name)
+    }
+}
+
 /// A reader that fails once it has read more than `allowance` bytes. The allowance is a shared `Cell`, so
 /// that the caller can change it while an archive library owns the reader.
 struct LimitedReader<'a> {

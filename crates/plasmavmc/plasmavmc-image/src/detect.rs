@@ -135,6 +135,9 @@ const fn maybe_raw(text: &'static str, hint: &'static str) -> Content {
     Content::Data(Description { text, hint })
 }
 
+pub(crate) const CONTAINER_IMAGE: Content = not_a_disk("a container image", IMAGE_IMPORT_HINT);
+pub(crate) const KERNEL_IMAGE: Content = not_a_disk("a kernel image", IMAGE_IMPORT_HINT);
+const IMAGE_IMPORT_HINT: &str = "import it by itself with `hearth image import`";
 pub(crate) const VMDK_DESCRIPTOR: Content =
     not_a_disk("a vmdk descriptor, whose data is in other files", CONVERT_HINT);
 /// This is `Data` and not `Other`, because LZMA's magic number is so short that a raw disk may start with the

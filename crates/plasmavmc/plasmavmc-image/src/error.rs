@@ -123,6 +123,9 @@ impl ImportError {
             }
             Self::DiskTooLarge { .. } => "shrink the disk, or raise max_image_disk_bytes",
             Self::TimedOut { .. } => "convert it yourself with `qemu-img convert -O qcow2 OLD NEW`",
+            Self::MissingProgram { program } if matches!(program.as_bytes(), b"sqfstar") => {
+                "install squashfs-tools 4.5 or later on the server"
+            }
             Self::MissingProgram { .. } => {
                 "install qemu-utils and util-linux on the server, or import an unpacked qcow2 or raw file"
             }

@@ -4,12 +4,12 @@ use std::fs::File;
 use std::path::Path;
 
 use crate::bytes::{self, SECTOR};
-use crate::detect::{Content, DiskFormat};
+use crate::detect::{CONTAINER_IMAGE, Content, DiskFormat};
 use crate::job::Job;
 use crate::unpack::{self, UnpackedFile};
 use crate::{
-    DataDisk, ImportError, Kind, Options, PreparedImage, Requirements, StoredFormat, appliance, contents,
-    convert, foreign, iso, qcow2,
+    DataDisk, ImportError, Kind, Options, PreparedImage, Requirements, StoredFormat, appliance, container,
+    contents, convert, foreign, iso, kernel, qcow2,
 };
 
 /// Turns `upload` into a usable disk image. The upload must be in the work directory, and may be deleted in
@@ -21,6 +21,15 @@ pub fn prepare(upload: &Path, options: &Options<'_>) -> Result<PreparedImage, Im
     let job = Job::new(options);
     let depth = 0;
     let mut root = unpack::unpack(&job, upload.to_owned(), depth)?;
+    if !root.bundle.is_empty() {
+        let mut prepared = if root.content == CONTAINER_IMAGE {
+            container::prepare(&job, &root.bundle, root.layers.len())?
+        } else {
+            kernel::prepare(&job, &root.bundle)?
+        };
+        prepared.layers.splice(..0, root.layers);
+        return Ok(prepared);
+    }
     // An OVA (an *appliance*) also has hardware requirements and data disks. Other uploads have neither.
     let appliance = root.appliance.take().unwrap_or_default();
     let mut prepared = prepare_disk(&job, root, options.declared)?;
@@ -81,9 +90,10 @@ fn prepare_disk(
         let head = bytes::read_at(&file, 0, contents::HEAD_BYTES)?;
         warnings.extend(contents::check_raw(&head, virtual_size_bytes)?);
         kind = contents::kind(&head);
-        needs_uefi = match kind {
-            Kind::Disk => contents::needs_uefi(&head),
-            Kind::Iso | Kind::HybridIso => iso::needs_uefi(&file)?,
+        needs_uefi = if kind == Kind::Disk {
+            contents::needs_uefi(&head)
+        } else {
+            iso::needs_uefi(&file)?
         };
     }
 

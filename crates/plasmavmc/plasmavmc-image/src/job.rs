@@ -74,7 +74,7 @@ impl<'a> Job<'a> {
         self.entry_count.set(self.entry_count.get() + 1);
         if self.entry_count.get() > MAX_ENTRIES {
             return Err(ImportError::Archive(format!(
-                "the archive has more than {MAX_ENTRIES} entries; a root file system or container image is not a disk image"
+                "the archive has more than {MAX_ENTRIES} entries; a bare root file system is neither a disk nor a container image"
             )));
         }
         Ok(())

@@ -9,11 +9,13 @@
 //! - [`map_disk`] handles an upload into a volume.
 //! - [`Qcow2Writer`] writes a disk that arrives as extents.
 //! - [`vm`] imports whole VMs.
+//! - [`kernel`] packs and unpacks kernel images.
 //! - [`flatten`] merges a multi-file disk for the CLI.
 //!
 //! ```text
 //! upload -> unpack.rs (gzip, xz, zstd, bzip2, lzop; archive.rs: tar, zip; manifest.rs, appliance.rs: OVA) -> disks
 //!        -> qcow2.rs, foreign.rs (headers, references) -> convert.rs (qemu-img in sandbox.rs) -> contents.rs, iso.rs
+//!    or  -> container/ (OCI and Docker archives -> SquashFS), kernel.rs
 //! ```
 //!
 //! Invariants:
@@ -26,6 +28,7 @@
 mod appliance;
 mod archive;
 mod bytes;
+mod container;
 mod contents;
 mod convert;
 mod detect;
@@ -36,6 +39,7 @@ mod foreign;
 mod import;
 mod iso;
 mod job;
+pub mod kernel;
 mod local;
 mod lzop;
 mod manifest;
@@ -49,6 +53,7 @@ mod unpack;
 pub mod vm;
 mod volume;
 
+pub use container::ContainerConfig;
 #[cfg(unix)]
 pub use direct_io::AlignedBuffer;
 pub use error::ImportError;

@@ -13,3 +13,7 @@ pub(crate) const OUTPUT: &str = "";
 pub(crate) fn qemu_img(_: &Job<'_>, _: &Path, _: DiskFormat, _: &[&str]) -> Result<PathBuf, ImportError> {
     Err(io::Error::from(io::ErrorKind::Unsupported).into())
 }
+
+pub(crate) fn sqfstar(_: &Job<'_>, _: &Path, _: &[&str]) -> Result<PathBuf, ImportError> {
+    Err(io::Error::from(io::ErrorKind::Unsupported).into())
+}

@@ -2,16 +2,22 @@
 
 use std::path::PathBuf;
 
-use crate::StoredFormat;
+use crate::{ContainerConfig, StoredFormat};
 
 /// What an image can be used as.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Kind {
     Disk,
     /// A CD or DVD.
     Iso,
     /// A CD or DVD with a boot sector, which also works as a disk.
     HybridIso,
+    /// The root file system of a container image.
+    Container(Box<ContainerConfig>),
+    /// A [kernel image](crate::kernel).
+    Kernel {
+        boot_args: String,
+    },
 }
 
 /// What a VM needs to run an image, derived from the image's contents or its OVF descriptor.
@@ -51,4 +57,20 @@ pub struct PreparedImage {
     pub requirements: Requirements,
     /// The additional disks of an appliance.
     pub data_disks: Vec<DataDisk>,
+}
+
+impl PreparedImage {
+    /// Describes a file that guests use as it is.
+    pub(crate) fn raw(path: PathBuf, kind: Kind, format: &'static str) -> std::io::Result<Self> {
+        Ok(Self {
+            virtual_size_bytes: path.metadata()?.len(),
+            path,
+            format: StoredFormat::Raw,
+            layers: vec![format],
+            warnings: Vec::new(),
+            kind,
+            requirements: Requirements::default(),
+            data_disks: Vec::new(),
+        })
+    }
 }

@@ -1,4 +1,4 @@
-//! Runs `qemu-img` on an untrusted file with as little privilege as the host allows.
+//! Runs `qemu-img` or `sqfstar` on an untrusted file with as little privilege as the host allows.
 //!
 //! - The child always has limits on memory, file size, open files and time. It has an empty environment,
 //!   cannot gain privileges, and is killed when the server exits.
@@ -22,6 +22,7 @@ use landlock::{
 use nix::sys::signal::Signal;
 
 use crate::ImportError;
+use crate::bytes::printable;
 use crate::detect::DiskFormat;
 use crate::job::Job;
 
@@ -43,18 +44,10 @@ pub(crate) fn qemu_img(
     format: DiskFormat,
     arguments: &[&str],
 ) -> Result<PathBuf, ImportError> {
-    let (path, output) = job.scratch_file()?;
-    let (status, stderr) = run(job, "qemu-img", arguments, &File::open(image)?, &output)?;
-    if status.success() {
+    let (path, failure) = convert(job, "qemu-img", image, arguments)?;
+    let Some((status, stderr)) = failure else {
         return Ok(path);
-    }
-    if status.signal() == Some(Signal::SIGXFSZ as i32) || stderr.contains("File too large") {
-        let max = job.options.limits.max_file_bytes;
-        return Err(ImportError::FileTooLarge { max });
-    }
-    if stderr.contains("No space left on device") || stderr.contains("Disk quota exceeded") {
-        return Err(io::Error::from(io::ErrorKind::StorageFull).into());
-    }
+    };
     // Only a message from `qemu-img` itself can mean a damaged image. A failure of `setpriv`, `prlimit` or
     // the dynamic linker has no such message, and a path that the sandbox blocks is not the image's fault
     // either.
@@ -73,10 +66,49 @@ pub(crate) fn qemu_img(
     ))
 }
 
+/// Converts a tar archive to a new SquashFS file. `options` precede the output's name.
+pub(crate) fn sqfstar(job: &Job<'_>, archive: &Path, options: &[&str]) -> Result<PathBuf, ImportError> {
+    let (path, failure) = convert(job, "sqfstar", archive, &[options, &[OUTPUT]].concat())?;
+    match failure {
+        None => Ok(path),
+        Some((status, stderr)) => Err(ImportError::unusable(
+            format!(
+                "cannot pack the image's files: sqfstar ended with {status}: {}",
+                printable(&stderr)
+            ),
+            "check that the server has squashfs-tools 4.5 or later, with LZ4",
+        )),
+    }
+}
+
+/// Runs `program` on `input`. Returns its output file and, unless it has succeeded or met a limit on space, its
+/// exit status and stderr.
+fn convert(
+    job: &Job<'_>,
+    program: &'static str,
+    input: &Path,
+    arguments: &[&str],
+) -> Result<(PathBuf, Option<(ExitStatus, String)>), ImportError> {
+    let (path, output) = job.scratch_file()?;
+    let (status, stderr) = run(job, program, arguments, &File::open(input)?, &output)?;
+    if status.success() {
+        return Ok((path, None));
+    }
+    if status.signal() == Some(Signal::SIGXFSZ as i32) || stderr.contains("File too large") {
+        let max = job.options.limits.max_file_bytes;
+        return Err(ImportError::FileTooLarge { max });
+    }
+    if stderr.contains("No space left on device") || stderr.contains("Disk quota exceeded") {
+        return Err(io::Error::from(io::ErrorKind::StorageFull).into());
+    }
+    Ok((path, Some((status, stderr))))
+}
+
+/// The file name is kept even if it is a link, because `mksquashfs` acts as `sqfstar` under that name.
 fn find_program(program: &'static str) -> Result<PathBuf, ImportError> {
     let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     let executable = std::env::split_paths(&path)
-        .filter_map(|directory| fs::canonicalize(directory.join(program)).ok())
+        .filter_map(|directory| Some(fs::canonicalize(directory).ok()?.join(program)))
         .find(|file| file.is_file());
     executable.ok_or(ImportError::MissingProgram { program })
 }

@@ -13,9 +13,9 @@ use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
 use crate::appliance::{self, Appliance};
 use crate::archive::{self, Member};
 use crate::bytes::is_zero;
-use crate::detect::{Content, Packing, detect};
+use crate::detect::{CONTAINER_IMAGE, Content, KERNEL_IMAGE, Packing, detect};
 use crate::job::Job;
-use crate::{ImportError, StoredFormat, lzop, manifest};
+use crate::{ImportError, StoredFormat, container, kernel, lzop, manifest};
 
 /// Maximum memory for a decoder's dictionary. `xz -9` needs 65 MiB and `zstd --long` 128 MiB.
 const MAX_WINDOW_KIB: u32 = 256 << 10;
@@ -34,6 +34,21 @@ pub(crate) struct UnpackedFile {
     pub(crate) warnings: Vec<String>,
     /// If this is the root disk of an OVA, the rest of that OVA.
     pub(crate) appliance: Option<Appliance>,
+    /// The files of a container image or a kernel image. `path` is then empty.
+    pub(crate) bundle: Vec<Member>,
+}
+
+impl UnpackedFile {
+    const fn new(path: PathBuf, content: Content, bundle: Vec<Member>) -> Self {
+        Self {
+            path,
+            content,
+            layers: Vec::new(),
+            warnings: Vec::new(),
+            appliance: None,
+            bundle,
+        }
+    }
 }
 
 /// Unpacks the file at `path`, and removes it if it was packed and is in the work directory.
@@ -41,17 +56,21 @@ pub(crate) struct UnpackedFile {
 pub(crate) fn unpack(job: &Job<'_>, path: PathBuf, depth: usize) -> Result<UnpackedFile, ImportError> {
     let content = detect(&File::open(&path)?)?;
     let Content::Packed(packing) = content else {
-        return Ok(UnpackedFile {
-            path,
-            content,
-            layers: Vec::new(),
-            warnings: Vec::new(),
-            appliance: None,
-        });
+        return Ok(UnpackedFile::new(path, content, Vec::new()));
     };
     let source = open_and_consume(job, &path)?;
     let mut inner = match packing {
-        Packing::Tar | Packing::Zip => {
+        Packing::Tar => {
+            let members = archive::tar(job, source, depth)?;
+            if container::is_image(&members) {
+                UnpackedFile::new(PathBuf::new(), CONTAINER_IMAGE, members)
+            } else if kernel::is_image(&members) {
+                UnpackedFile::new(PathBuf::new(), KERNEL_IMAGE, members)
+            } else {
+                root_disk(job, unpack_package(job, members, depth)?)?
+            }
+        }
+        Packing::Zip => {
             let files = extract_members(job, packing, source, depth)?;
             root_disk(job, files)?
         }

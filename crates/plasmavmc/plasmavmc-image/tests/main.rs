@@ -3,6 +3,7 @@
 
 mod accepted;
 mod appliances;
+mod containers;
 mod rejected;
 mod support;
 mod vm_archives;

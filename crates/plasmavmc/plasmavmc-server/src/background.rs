@@ -21,7 +21,7 @@ use plasmavmc_vms::jobs::runner::{self, Executor};
 use plasmavmc_vms::jobs::{Job, Success};
 use plasmavmc_vms::node::drain;
 use plasmavmc_vms::reconcile;
-use plasmavmc_vms::vm::failover;
+use plasmavmc_vms::vm::{expiry, failover};
 
 /// Starts the tasks that run on every replica, including the election that starts the leader's tasks.
 pub(crate) fn spawn(app: &Backups, images: &ImageReplicator) {
@@ -58,6 +58,7 @@ fn leader_tasks(app: &Backups, term: &Term) -> Vec<BackgroundTask> {
         reconcile::task(app, term),
         failover::task(app.store(), app.nodes(), term),
         drain::task(app, term),
+        expiry::task(app, term),
         deferred_deletions(app),
         placement::task(app.store(), app.hub().edge(), app.nodes(), term),
     ];

@@ -21,7 +21,10 @@ pub(crate) async fn list(store: &Store, volumes: &[Stored<VolumeRecord>]) -> Res
 fn uses_image(vm: &VmRecord, sha256: &str) -> bool {
     // A boot volume is a copy of its image, and no longer reads it.
     let base_image = vm.image.iter().filter(|_| vm.boot_volume().is_none());
-    let mut images = base_image.chain(&vm.rescue).chain(vm.cdroms.values());
+    let mut images = base_image
+        .chain(&vm.rescue)
+        .chain(vm.cdroms.values())
+        .chain(vm.microvm.images());
     images.any(|image| image.sha256 == sha256)
 }
 

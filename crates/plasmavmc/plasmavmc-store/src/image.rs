@@ -46,12 +46,13 @@ impl ImageRecord {
 }
 
 impl VmRecord {
-    /// Returns the images that the VM uses: its boot image, rescue image and CD-ROMs.
+    /// Returns the images that the VM uses: its boot image, rescue image, CD-ROMs, kernel and container image.
     pub fn image_ids(&self) -> impl Iterator<Item = ImageId> {
         self.image
             .iter()
             .chain(&self.rescue)
             .chain(self.cdroms.values())
+            .chain(self.microvm.images())
             .map(|image| image.id)
     }
 }

@@ -56,6 +56,8 @@ pub const VOLUMES: &str = "/plasmavmc/v1/volumes/";
 pub(crate) const VOLUME_NAMES: &str = "/plasmavmc/v1/volumenames/";
 /// Work assigned to nodes for volumes that are not attached to a VM.
 pub(crate) const VOLUME_WORK: &str = "/plasmavmc/v1/volumework/";
+/// The VMs that have a time to live, in the order of its end.
+pub const EXPIRIES: &str = "/plasmavmc/v1/expiries/";
 /// The running servers, each under its own lease.
 pub(crate) const SERVERS: &str = "/plasmavmc/v1/servers/";
 

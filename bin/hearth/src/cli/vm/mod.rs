@@ -161,7 +161,7 @@ pub(crate) enum Vm {
     Guest(guest::VmGuest),
     /// Open the serial console (exit with Ctrl-])
     Console { name: String },
-    /// Print what a running VM has written to its serial console, up to 64 KiB, and exit
+    /// Print what a running VM has written to its serial console, up to 64 KiB, or a container's output, up to 4 MiB
     Logs {
         name: String,
         /// Print only this many lines, from the end
@@ -223,6 +223,12 @@ pub(crate) struct VmCreate {
     /// Boot from this volume instead of a root disk; it is kept when the VM is deleted
     #[arg(long, conflicts_with_all = ["image", "disk", "volume_class"])]
     pub(crate) boot_volume: Option<String>,
+    /// Kernel image, for microvm and firecracker (default: the image's, else the node's)
+    #[arg(long, value_name = "IMAGE")]
+    pub(crate) kernel: Option<String>,
+    /// Delete the VM after this time
+    #[arg(long, value_name = "DURATION", value_parser = values::duration::<u32>)]
+    pub(crate) ttl: Option<u32>,
     /// Storage class of the root disk: shared or rbd (Ceph). Either survives an HA restart on another node
     #[arg(long)]
     pub(crate) volume_class: Option<String>,

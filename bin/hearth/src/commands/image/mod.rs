@@ -1,4 +1,4 @@
-//! `hearth image`: imports, lists, publishes and deletes disk images.
+//! `hearth image`: imports, lists, publishes and deletes images.
 //!
 //! An image belongs to one project or is public, and the API has two sets of routes. A project's routes
 //! (`*_project_image`) serve its own images and the public ones, and its own image hides a public one of the
@@ -6,21 +6,21 @@
 //! name with hyphens instead of dots.
 
 pub(super) mod checksum;
+mod registry;
 mod source;
 
 use std::sync::Mutex;
 
 use anyhow::{Context as _, Result};
-use hearth_types::{ErrorKind, Labels, Name};
+use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::hardware::DataDisk;
 use plasmavmc_client::image_catalog::{self, CatalogImage};
-use plasmavmc_client::images::{ImageDetails, ImageName, ProjectImage};
+use plasmavmc_client::images::{ImageDetails, ImageImport, ImageName, ProjectImage};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
 use super::env::Env;
-use super::input::local_disk;
 use super::integrity;
-use crate::cli::image::{Image as Command, ImageImportArgs};
+use crate::cli::image::{Image as Command, ImageImportArgs, RegistryArgs};
 use crate::cli::labels::{LabelPatch, as_patch};
 use crate::cli::vm::hardware::{self, format_setting};
 use crate::commands::listing;
@@ -28,7 +28,8 @@ use crate::failure::fail;
 use crate::output::format_labels;
 use crate::output::time::{age, date_and_age};
 use crate::output::{Progress, Row, bytes, note};
-use plasmavmc_client::labels::LabelsUpdate;
+use crate::signals::until_terminated;
+use plasmavmc_client::labels::ImageUpdate;
 
 const SHORT_DIGEST_CHARS: usize = 12;
 
@@ -61,8 +62,73 @@ impl Row for ProjectImage {
             hearth_text::format::truncate(&self.sha256, SHORT_DIGEST_CHARS),
             age(&self.created_at),
             visibility(self).to_owned(),
-            format_setting(&self.kind),
+            kind(self),
         ]
+    }
+}
+
+fn kind(image: &ProjectImage) -> String {
+    let special_kind = image.defaults.special_kind();
+    special_kind.map_or_else(|| format_setting(&image.kind), str::to_owned)
+}
+
+fn changes(labels: LabelPatch, kernel: Option<String>) -> ImageUpdate {
+    let mut update = ImageUpdate::default();
+    update.labels = labels;
+    update.kernel = kernel;
+    update
+}
+
+/// Returns the name of the image that `source` means. An image from a registry is imported on its first use.
+pub(super) async fn find_or_pull(client: &PlasmaClient, project: &Name, source: &str) -> Result<String> {
+    let Some(reference) = registry::parse(source)? else {
+        return Ok(source.to_owned());
+    };
+    let whole = reference.whole();
+    let find = async || -> Result<Option<String>> {
+        let mut images = list(client, project).await?;
+        images.retain(|image| {
+            image
+                .defaults
+                .container
+                .as_ref()
+                .is_some_and(|container| container.reference == whole)
+        });
+        // A tag may have been imported again after it had moved.
+        let newest = images.iter().max_by_key(|image| image.id);
+        Ok(newest.map(|image| image.name.to_string()))
+    };
+    if let Some(name) = find().await? {
+        return Ok(name);
+    }
+    let upload = source::pull(&reference, None, &RegistryArgs::default()).await?;
+    let imported = client
+        .import_project_image(project, &upload.import, upload_progress(&upload.import))
+        .await;
+    match imported {
+        Ok(image) => Ok(image.name.to_string()),
+        // Another `hearth run` may have been faster.
+        Err(error) if error.kind() == Some(ErrorKind::AlreadyExists) => find().await?.ok_or_else(|| {
+            let hint =
+                format!("import it under another name with `hearth image import {source} --name NAME`");
+            crate::failure::with_hint(error.into(), hint)
+        }),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn upload_progress(import: &ImageImport) -> impl Fn(u64, u64) + Send + Sync + 'static {
+    let name = import.name.clone();
+    let progress = Mutex::new(Progress::new());
+    move |sent_bytes, total| {
+        let percent = sent_bytes.saturating_mul(100).checked_div(total).unwrap_or(100);
+        let rounded_percent = percent / 10 * 10;
+        if let Ok(mut progress) = progress.lock() {
+            progress.show(format!("importing `{name}`: {rounded_percent} %"));
+            if sent_bytes == total {
+                progress.done("the server is verifying the image, and will unpack and convert it if needed");
+            }
+        }
     }
 }
 
@@ -112,24 +178,29 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         }
         Command::Show { name, public } => show(env, connect().await?.get(&name, public).await?),
         Command::Import(args) => {
-            let labels = args.labels.parse()?;
+            let update = changes(as_patch(args.labels.parse()?), args.kernel.clone());
             let images = connect().await?;
-            let image = images.import(args).await?;
-            show(env, images.label_new(image, labels).await?)
+            let image = until_terminated(images.import(&args)).await?;
+            show(env, images.complete_new(image, &update).await?)
         }
-        Command::Update { name, public, labels } => {
-            let patch = labels.patch()?;
+        Command::Update {
+            name,
+            public,
+            kernel,
+            labels,
+        } => {
+            let update = changes(labels.patch()?, kernel);
             let images = connect().await?;
             let before = images.get(&name, public).await?;
             let env = &env.comparing(async |env| show(env, before.clone())).await;
-            show(env, images.change_labels(before.image, patch).await?)
+            show(env, images.update(before.image, &update).await?)
         }
         Command::Create {
             name,
             from_vm,
             labels,
         } => {
-            let labels = labels.parse()?;
+            let update = changes(as_patch(labels.parse()?), None);
             let images = connect().await?;
             let mut progress = Progress::new();
             progress.show(format!("copying the root disk of VM `{from_vm}`"));
@@ -138,7 +209,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
                 .create_image(&images.project, &name, &from_vm)
                 .await?;
             drop(progress);
-            show(env, images.label_new(image, labels).await?)
+            show(env, images.complete_new(image, &update).await?)
         }
         Command::Publish { name } => {
             let ImageCommands { client, project } = connect().await?;
@@ -183,7 +254,7 @@ fn show(env: &Env, image: impl Into<ImageDetails>) -> Result<()> {
         ("name", image.name.to_string()),
         ("id", image.id.to_string()),
         ("visibility", visibility(image).to_owned()),
-        ("kind", format_setting(&image.kind)),
+        ("kind", kind(image)),
         ("format", image.format.as_str().to_owned()),
         ("size", bytes(image.size_bytes)),
         ("disk", bytes(image.virtual_size_bytes)),
@@ -204,6 +275,19 @@ fn show(env: &Env, image: impl Into<ImageDetails>) -> Result<()> {
         ("memory", defaults.memory_bytes.map(bytes).unwrap_or_default()),
         ("data disks", data_disks.join(", ")),
     ];
+    fields.push(("kernel", defaults.kernel.clone().unwrap_or_default()));
+    if let Some(kernel) = &defaults.kernel_image {
+        fields.push(("boot args", kernel.boot_args.clone()));
+    }
+    if let Some(container) = &defaults.container {
+        fields.extend([
+            ("reference", container.reference.clone()),
+            ("entry point", container.entrypoint.join(" ")),
+            ("command", container.command.join(" ")),
+            ("user", container.user.clone()),
+            ("workdir", container.working_dir.clone()),
+        ]);
+    }
     fields.extend(hardware::rows(&defaults.settings));
     for copy in &details.copies {
         let integrity = integrity::describe(Some(&copy.integrity));
@@ -277,73 +361,55 @@ impl ImageCommands {
             .unwrap_or(image)
     }
 
-    /// Gives a new image its labels, which an upload cannot carry.
-    async fn label_new(&self, image: ProjectImage, labels: Labels) -> Result<ImageDetails> {
-        if labels.is_empty() {
+    /// Gives a new image its labels and its kernel, which an upload cannot carry.
+    async fn complete_new(&self, image: ProjectImage, update: &ImageUpdate) -> Result<ImageDetails> {
+        if *update == ImageUpdate::default() {
             return Ok(image.into());
         }
-        let failure = format!("the image `{}` was created, but without its labels", image.name);
-        self.change_labels(image, as_patch(labels)).await.context(failure)
+        let missing = if update.kernel.is_some() {
+            "kernel and labels"
+        } else {
+            "labels"
+        };
+        let failure = format!(
+            "the image `{}` was created, but without its {missing}",
+            image.name
+        );
+        self.update(image, update).await.context(failure)
     }
 
-    async fn change_labels(&self, image: ProjectImage, patch: LabelPatch) -> Result<ImageDetails> {
-        let mut update = LabelsUpdate::default();
-        update.labels = patch;
+    async fn update(&self, image: ProjectImage, update: &ImageUpdate) -> Result<ImageDetails> {
         if !image.public {
             return Ok(self
                 .client
-                .update_project_image(&self.project, &image.name, &update)
+                .update_project_image(&self.project, &image.name, update)
                 .await?);
         }
-        let updated = self.client.update_public_image(&image.name, &update).await?;
+        let updated = self.client.update_public_image(&image.name, update).await?;
         let mut details = ImageDetails::from(image);
         details.labels = updated.labels;
+        if let Some(kernel) = &update.kernel {
+            details.image.defaults.kernel = (!kernel.is_empty()).then(|| kernel.clone());
+        }
         Ok(details)
     }
 
-    async fn import(&self, args: ImageImportArgs) -> Result<ProjectImage> {
+    async fn import(&self, args: &ImageImportArgs) -> Result<ProjectImage> {
         let public = args.public;
         if !public {
             self.check_project().await?;
         }
-        let (mut import, download) = source::prepare_import(args).await?;
-
-        // Convert a disk that is split across files, or very large and sparse, into one small file. Do so
-        // only for local files: a downloaded VMDK descriptor must not be able to refer to other files on this
-        // machine.
-        let compact = true;
-        let flattened = match download {
-            None => local_disk::flatten_if_needed(&import.path, compact).await?,
-            Some(_) => None,
-        };
-        if let Some((path, _temporary_directory)) = &flattened {
-            // The format and the digest described the original file.
-            import.path = path.clone();
-            import.format = None;
-            import.sha256 = None;
-        }
-
-        let name = import.name.clone();
-        let progress = Mutex::new(Progress::new());
-        let report_progress = move |sent_bytes: u64, total: u64| {
-            let percent = sent_bytes.saturating_mul(100).checked_div(total).unwrap_or(100);
-            let rounded_percent = percent / 10 * 10;
-            if let Ok(mut progress) = progress.lock() {
-                progress.show(format!("importing `{name}`: {rounded_percent} %"));
-                if sent_bytes == total {
-                    progress
-                        .done("the server is verifying the image, and will unpack and convert it if needed");
-                }
-            }
-        };
+        let upload = source::prepare(args).await?;
+        let import = &upload.import;
+        let report_progress = upload_progress(import);
         if public {
-            let image = self.client.import_public_image(&import, report_progress).await?;
+            let image = self.client.import_public_image(import, report_progress).await?;
             return Ok(self.with_details(image.into()).await);
         }
 
         let image = self
             .client
-            .import_project_image(&self.project, &import, report_progress)
+            .import_project_image(&self.project, import, report_progress)
             .await?;
         note(format!(
             "only project `{}` can use it; an administrator shares it with `hearth image publish {}`",

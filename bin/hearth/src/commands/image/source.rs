@@ -1,20 +1,25 @@
 //! Resolves the arguments of `hearth image import` to a verified local file and an image name.
 //!
-//! The source is a file, a URL, or a name from the catalog, the built-in list of well-known images.
+//! The source is a file, a URL, an image in a registry, or a name from the catalog, the built-in list of well-known images.
 
+use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use anyhow::Result;
+use anyhow::{Context as _, Result};
 use hearth_types::{ErrorKind, MAX_NAME_LENGTH};
+use oci_client::Reference;
 use plasmavmc_client::checksum::{Algorithm, url_file_name};
 use plasmavmc_client::image_catalog as catalog;
 use plasmavmc_client::images::{ImageImport, ImageName};
 use plasmavmc_client::types::ImageFormat;
+use plasmavmc_image::kernel;
+use tempfile::TempDir;
 
-use super::checksum;
-use crate::cli::image::ImageImportArgs;
+use super::{checksum, registry};
+use crate::cli::image::{ImageImportArgs, RegistryArgs};
 use crate::commands::input::fetch::{DownloadedFile, fetch};
-use crate::failure::fail;
+use crate::commands::input::local_disk;
+use crate::failure::{fail, invalid_argument};
 use crate::output::note;
 
 /// Extensions of disk, archive and compression formats, which are stripped to derive an image name.
@@ -23,9 +28,117 @@ const EXTENSIONS: &[&str] = &[
     "zst", "zstd", "bz2", "zip", "tar", "tgz", "txz", "tbz2",
 ];
 
+/// An import request, with the temporary files that it reads. They are deleted on drop.
+pub(super) struct Upload {
+    pub(super) import: ImageImport,
+    _download: Option<DownloadedFile>,
+    _directory: Option<TempDir>,
+}
+
+pub(super) async fn prepare(args: &ImageImportArgs) -> Result<Upload> {
+    let Some(reference) = registry::parse(&args.source)? else {
+        if args.registry != RegistryArgs::default() {
+            let message = "--username and --plain-http apply only to an image in a registry";
+            return Err(invalid_argument(
+                message,
+                "omit them, or give oci://REGISTRY/REPOSITORY:TAG",
+            ));
+        }
+        return prepare_file(args).await;
+    };
+    let file_options = [
+        &args.checksum,
+        &args.sha256,
+        &args.sha512,
+        &args.mirror,
+        &args.format,
+        &args.boot_args,
+    ];
+    if file_options.iter().any(|option| option.is_some()) || args.initrd.is_some() {
+        let message = "the options for files, URLs and kernels do not apply to an image in a registry";
+        return Err(invalid_argument(
+            message,
+            "to pin the image, give oci://REGISTRY/REPOSITORY@sha256:DIGEST",
+        ));
+    }
+    pull(&reference, args.name.clone(), &args.registry).await
+}
+
+pub(super) async fn pull(
+    reference: &Reference,
+    name: Option<ImageName>,
+    args: &RegistryArgs,
+) -> Result<Upload> {
+    let name = name.map_or_else(|| default_name(&registry::short_name(reference)), Ok)?;
+    let directory = local_disk::work_dir(None)?;
+    let path = directory.path().join("image.tar");
+    registry::pull(reference, args, &path).await?;
+    Ok(Upload {
+        import: ImageImport {
+            name,
+            format: None,
+            path,
+            sha256: None,
+        },
+        _download: None,
+        _directory: Some(directory),
+    })
+}
+
+async fn prepare_file(args: &ImageImportArgs) -> Result<Upload> {
+    let (mut import, download) = fetch_and_verify(args).await?;
+    let is_kernel = import.format.is_none() && kernel::is_kernel(&import.path).unwrap_or(false);
+    let converted = if is_kernel {
+        Some(pack_kernel(&import.path, args)?)
+    } else if args.initrd.is_some() || args.boot_args.is_some() {
+        let message = format!(
+            "--initrd and --boot-args need a kernel, and `{}` is none",
+            args.source
+        );
+        return Err(invalid_argument(
+            message,
+            "give an x86-64 bzImage (vmlinuz) or ELF kernel (vmlinux)",
+        ));
+    } else if download.is_none() {
+        // Convert a disk that is split across files, or very large and sparse, into one small file. Do so
+        // only for local files: a downloaded VMDK descriptor must not be able to refer to other files on this
+        // machine.
+        let compact = true;
+        local_disk::flatten_if_needed(&import.path, compact).await?
+    } else {
+        None
+    };
+    let (path, directory) = converted.unzip();
+    if let Some(path) = path {
+        // The format and the digest described the original file.
+        import.path = path;
+        import.format = None;
+        import.sha256 = None;
+    }
+    Ok(Upload {
+        import,
+        _download: download,
+        _directory: directory,
+    })
+}
+
+fn pack_kernel(kernel: &Path, args: &ImageImportArgs) -> Result<(PathBuf, TempDir)> {
+    if let Some(initrd) = args.initrd.as_ref().filter(|initrd| !initrd.is_file()) {
+        let message = format!("cannot read `{}`: no such file", initrd.display());
+        return Err(fail(ErrorKind::NotFound, message, "check the path of --initrd"));
+    }
+    let directory = local_disk::work_dir(None)?;
+    let path = directory.path().join("kernel.tar");
+    let boot_args = args.boot_args.as_deref().unwrap_or_default();
+    File::create(&path)
+        .and_then(|output| kernel::pack(kernel, args.initrd.as_deref(), boot_args, output))
+        .context("cannot pack the kernel")?;
+    Ok((path, directory))
+}
+
 /// Downloads the source if necessary and verifies its checksums. Returns the import request, and the download
-/// that it reads from, which is deleted on drop.
-pub(super) async fn prepare_import(args: ImageImportArgs) -> Result<(ImageImport, Option<DownloadedFile>)> {
+/// that it reads from.
+async fn fetch_and_verify(args: &ImageImportArgs) -> Result<(ImageImport, Option<DownloadedFile>)> {
     let format = args.format.as_deref().map(parse_format).transpose()?;
     let is_url = args.source.contains("://");
     // An existing file takes precedence over a catalog name, for compatibility with releases that had no
@@ -40,7 +153,7 @@ pub(super) async fn prepare_import(args: ImageImportArgs) -> Result<(ImageImport
         catalog::find(&args.source, args.mirror.as_deref())
     };
     if catalog_image.is_none() {
-        check_non_catalog_source(&args, is_url || is_file)?;
+        check_non_catalog_source(args, is_url || is_file)?;
     }
 
     let url = match &catalog_image {
@@ -52,7 +165,7 @@ pub(super) async fn prepare_import(args: ImageImportArgs) -> Result<(ImageImport
         Some(url) => url_file_name(url),
         None => last_segment(&args.source).to_owned(),
     };
-    let name = match (args.name, &catalog_image) {
+    let name = match (args.name.clone(), &catalog_image) {
         (Some(name), _) => name,
         (None, Some(image)) => image.name.parse()?,
         (None, None) => default_name(&file_name)?,

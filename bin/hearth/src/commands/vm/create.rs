@@ -24,6 +24,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     request.volume_class = args.volume_class;
     request.pool = args.pool;
     request.cdroms = args.cdrom;
+    request.kernel = args.kernel;
+    request.ttl_s = args.ttl;
 
     // These flags leave the value out of the request, so that the default of the image or OS applies.
     request.default_vcpus = args.cpus.is_none();

@@ -1,9 +1,12 @@
-//! `hearth vm logs`: prints what a VM has written to its serial console.
+//! `hearth vm logs`: prints what a VM has written to its serial console, or the output of its container.
 
 use std::time::Duration;
 
 use anyhow::Result;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD as BASE64;
 use hearth_types::Name;
+use plasmavmc_client::container::OutputQuery;
 use plasmavmc_client::{Console, PlasmaClient};
 
 use crate::output::print;
@@ -21,14 +24,39 @@ pub(super) async fn run(
     name: &Name,
     lines: Option<usize>,
 ) -> Result<()> {
-    let mut console = client.console(project, name).await?;
-    let history = read_history(&mut console).await;
-    console.close().await;
+    // A user may have the right to use the console without that to read the VM.
+    let vm = client.get_vm_details(project, name).await;
+    let history = if vm.is_ok_and(|vm| vm.container.is_some()) {
+        read_container_output(client, project, name).await
+    } else {
+        let mut console = client.console(project, name).await?;
+        let history = read_history(&mut console).await;
+        console.close().await;
+        history
+    };
     let log = plain_lines(&String::from_utf8_lossy(&history?));
     let skipped = lines.map_or(0, |lines| log.len().saturating_sub(lines));
     match log.get(skipped..).unwrap_or_default() {
         [] => Ok(()),
         tail => print(&tail.join("\n")),
+    }
+}
+
+/// Returns both streams, up to the point that they had reached at the first request.
+async fn read_container_output(client: &PlasmaClient, project: &Name, name: &Name) -> Result<Vec<u8>> {
+    let mut history = Vec::new();
+    let mut query = OutputQuery::default();
+    let mut end_offset = None;
+    loop {
+        let output = client.container_output(project, name, &query).await?;
+        for chunk in &output.chunks {
+            BASE64.decode_vec(&chunk.data_base64, &mut history)?;
+        }
+        let is_complete = output.next_offset >= *end_offset.get_or_insert(output.end_offset);
+        if is_complete || output.next_offset == query.offset {
+            return Ok(history);
+        }
+        query.offset = output.next_offset;
     }
 }
 

@@ -12,7 +12,9 @@ mod local_backup;
 mod logs;
 mod name;
 pub(super) mod nic;
+mod relay;
 mod replication;
+pub(super) mod run;
 pub(super) mod show;
 mod snapshot;
 mod update;
@@ -31,10 +33,10 @@ use self::show::show_with_guest;
 use self::usage::show_usage;
 use self::wait::wait_and_show;
 use super::env::Env;
-use super::input::local_disk;
 use super::{backup, listing};
 use crate::cli::vm::Vm as Command;
 use crate::output::note;
+use crate::signals::until_terminated;
 use plasmavmc_client::settings::VmDetails;
 
 /// Maximum number of VMs in a listing.
@@ -46,10 +48,8 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     let batch = |vms, action, wait| batch::run(env, &client, &project, vms, action, wait);
     match command {
         Command::Create(args) => create::run(env, &client, &project, *args).await,
-        Command::Import(args) => local_disk::until_terminated(import::run(env, &project, *args)).await,
-        Command::Export(args) => {
-            local_disk::until_terminated(export::run(env, &client, &project, args)).await
-        }
+        Command::Import(args) => until_terminated(import::run(env, &project, *args)).await,
+        Command::Export(args) => until_terminated(export::run(env, &client, &project, args)).await,
         Command::List(projects) => {
             listing::print_in_projects(env, &client, projects, async |client, project| {
                 client.all_vm_details(project, LIST_LIMIT).await

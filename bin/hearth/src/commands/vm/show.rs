@@ -1,6 +1,7 @@
 //! Prints VMs, for `hearth vm list` and `show` and after a change.
 
 use anyhow::Result;
+use plasmavmc_client::container::ContainerDetails;
 use plasmavmc_client::guest::GuestInfo;
 use plasmavmc_client::settings::{PendingChange, VmDetails};
 use plasmavmc_client::types::Vm;
@@ -154,6 +155,7 @@ pub(super) fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo
         ("data disks", data_disks.collect::<Vec<_>>().join(", ")),
         ("integrity", integrity::describe(vm.integrity.as_ref())),
         ("image", vm.image.clone()),
+        ("kernel", vm.kernel.clone().unwrap_or_default()),
         ("cdrom", format_cdroms(&vm.cdroms)),
         ("hypervisor", describe_hypervisor(vm)),
         ("accelerator", vm.accelerator.clone().unwrap_or_default()),
@@ -163,6 +165,8 @@ pub(super) fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo
             date_and_age(vm.started_at.as_deref().unwrap_or_default()),
         ),
     ];
+    fields.push(("expires", vm.expires_at.clone().unwrap_or_default()));
+    fields.extend(vm.container.iter().flat_map(container_rows));
     fields.extend(usage::rows(vm.usage.as_ref()));
     fields.extend(nic::view::rows(&vm.nics));
     fields.extend(settings::rows(&vm.settings));
@@ -172,6 +176,20 @@ pub(super) fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo
         fields.extend(guest::info::rows(info));
     }
     env.out.show(&VmWithGuestInfo { vm, guest }, &fields)
+}
+
+fn container_rows(container: &ContainerDetails) -> [(&'static str, String); 5] {
+    let mounts = container.mounts.iter().map(|mount| {
+        let mode = if mount.read_only { ":ro" } else { "" };
+        format!("{}:{}{mode}", mount.volume.as_deref().unwrap_or("-"), mount.path)
+    });
+    [
+        ("command", container.command.join(" ")),
+        ("environment", container.env_names.join(", ")),
+        ("user", container.user.clone()),
+        ("workdir", container.working_dir.clone()),
+        ("mounts", mounts.collect::<Vec<_>>().join(", ")),
+    ]
 }
 
 pub(super) fn print_warnings(vm: &VmDetails) {

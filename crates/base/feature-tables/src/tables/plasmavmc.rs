@@ -68,7 +68,18 @@ pub const VOLUME_RENAMES: Feature = Feature {
     stored: &[],
 };
 
+/// The previous release would start such a VM without its kernel, its container or its volumes, and never delete
+/// one whose time is up.
+pub const MICROVMS: Feature = Feature {
+    id: "microvms",
+    level: FeatureLevel(2),
+    summary: "container images, kernel images, a VM's time to live, and volumes under `microvm` and `firecracker`",
+    note: "Run `hearth up` afterwards to import the default kernel images.",
+    stored: &[],
+};
+
 pub(super) const TABLE: &[Feature] = &[
+    MICROVMS,
     BACKUP_COPIES,
     LOST_DISK_RESTORES,
     REBUILDS,

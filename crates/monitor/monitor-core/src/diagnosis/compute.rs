@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use hearth_text::format;
 
 use crate::checks::{
-    AGENT_DISCONNECTED, BACKUP_FAILED, BACKUP_OVERDUE, CHECK_FAILED, FENCING_LEASE, IMAGE_MISSING,
-    IMAGE_UNDER_REPLICATED, ORPHANS, VM_FAILED, VOLUME_MISSING,
+    AGENT_DISCONNECTED, BACKUP_FAILED, BACKUP_OVERDUE, CHECK_FAILED, FENCING_LEASE, HYPERVISOR_UNAVAILABLE,
+    IMAGE_MISSING, IMAGE_UNDER_REPLICATED, ORPHANS, VM_FAILED, VOLUME_MISSING,
 };
 use crate::facts::{AgentFacts, BackupFacts, ClusterFacts, ComputeFacts, NodeFacts};
 use crate::finding::{Finding, format_list};
@@ -30,6 +30,9 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
         for (role, reason) in &node_facts.failed_probes {
             let fix = format!("see `hearth logs {role} --node {}`", machine.name);
             findings.push(CHECK_FAILED.finding(&machine.name, format!("cannot check {role}: {reason}"), fix));
+        }
+        for agent in &node_facts.agents {
+            check_hypervisors(agent, findings);
         }
         // A node that lacks its address or a valid certificate is isolated, and cannot hold a lease in
         // Chainfire. Another check reports that cause.
@@ -57,6 +60,16 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     check_failed_vms(first_server, findings);
     for schedule in &first_server.backups {
         check_backup_schedule(schedule, facts.now_ms, findings);
+    }
+}
+
+fn check_hypervisors(agent: &AgentFacts, findings: &mut Vec<Finding>) {
+    for (name, reason) in &agent.unavailable_hypervisors {
+        let cause = format!("the node does not offer `{name}`: {reason}");
+        let fix = format!(
+            "remove the cause and restart the agent, or remove `hypervisors.{name}` from its configuration"
+        );
+        findings.push(HYPERVISOR_UNAVAILABLE.finding(&agent.node, cause, fix));
     }
 }
 

@@ -109,6 +109,7 @@ fn healthy_node(name: &str) -> NodeFacts {
             rbd_volumes: None,
             shared_volatility: None,
             blocked_merges: vec![],
+            unavailable_hypervisors: Default::default(),
             pools: vec![],
             network: vec![],
             network_probes: vec![NetworkProbe {
@@ -730,6 +731,10 @@ const FAULTS: &[(&str, &str, Injection)] = &[
     ),
     ("merge-blocked@a", "VM web: not enough space", |cluster| {
         cluster.node(A).agents[0].blocked_merges = vec!["VM web: not enough space".to_owned()];
+    }),
+    ("hypervisor-unavailable@a", "`firecracker`: no KVM", |cluster| {
+        cluster.node(A).agents[0].unavailable_hypervisors =
+            [("firecracker".to_owned(), "no KVM".to_owned())].into();
     }),
     ("keys-exposed@", "after the removal of d-1", |cluster| {
         let keys = cluster.node(B).keys.get_or_insert_default();

@@ -58,7 +58,9 @@ pub(crate) fn serve(node: &Arc<Node>, hub: &CurrentHub, call: GuestCall) {
 fn encode_failure(error: &GuestError) -> GuestFailure {
     let kind = match error {
         GuestError::NoChannel => guest_failure::Kind::NoChannel,
-        GuestError::NoAgent => guest_failure::Kind::NoAgent,
+        GuestError::NoAgent | GuestError::Agent(GuestAgentError::NotListening) => {
+            guest_failure::Kind::NoAgent
+        }
         GuestError::UnknownCommand(_) => guest_failure::Kind::NotFound,
         GuestError::Busy => guest_failure::Kind::Busy,
         GuestError::Agent(GuestAgentError::Timeout) | GuestError::Disconnected => {
@@ -90,6 +92,10 @@ async fn respond(node: &Arc<Node>, call: GuestCall) -> Result<GuestReply, GuestE
                 .history
                 .read(vm.as_ref(), hearth_service::clock::now_s(), query.since_s);
             reply.history = Some(history.map_err(GuestError::History)?);
+        }
+        Request::Output(request) => {
+            let output = crate::container::read_output(node, &vm_id()?, request).await;
+            reply.output = Some(output.map_err(GuestError::Output)?);
         }
         Request::Info(_) => {
             let id = vm_id()?;
@@ -146,7 +152,12 @@ impl Guest {
                     .write_file(&write.path, write.offset, &write.data, write.mode)
                     .await?;
             }
-            Request::Info(_) | Request::Counters(_) | Request::History(_) | Request::Pools(_) => {
+            Request::Signal(signal) => self.lock_thawed_agent().await?.signal_command(signal).await?,
+            Request::Info(_)
+            | Request::Output(_)
+            | Request::Counters(_)
+            | Request::History(_)
+            | Request::Pools(_) => {
                 return Err(GuestError::Unsupported);
             }
         }
@@ -168,7 +179,9 @@ impl Guest {
         report.set_agent(Agent::Unresponsive);
         match timeout(INFO_TIMEOUT, self.describe(&mut report)).await {
             Ok(Err(GuestError::NoChannel)) => report.set_agent(Agent::NoChannel),
-            Ok(Err(GuestError::NoAgent)) => report.set_agent(Agent::NotRunning),
+            Ok(Err(GuestError::NoAgent | GuestError::Agent(GuestAgentError::NotListening))) => {
+                report.set_agent(Agent::NotRunning)
+            }
             // The status is already right: `Connected` if the ping succeeded, and otherwise `Unresponsive`.
             _ => {}
         }

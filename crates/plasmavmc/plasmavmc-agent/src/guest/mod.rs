@@ -61,6 +61,8 @@ pub(crate) enum GuestError {
     Unsupported,
     #[error("cannot read the metrics: {0}")]
     History(std::io::Error),
+    #[error("cannot read the output: {0}")]
+    Output(std::io::Error),
     #[error(transparent)]
     Agent(#[from] GuestAgentError),
 }
@@ -299,6 +301,7 @@ impl Guest {
         if clock_is_behind {
             match agent.set_clock().await {
                 Ok(()) => tracing::info!(vm = %self.id, "set the guest's clock"),
+                Err(GuestAgentError::NotListening) => {}
                 Err(GuestAgentError::Rejected(reason)) => {
                     tracing::info!(vm = %self.id, why = reason, "the guest agent cannot set the clock");
                 }

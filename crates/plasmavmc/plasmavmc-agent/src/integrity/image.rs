@@ -51,7 +51,7 @@ async fn is_intact(node: &Node, sha256: &str) -> Result<bool, VolumeError> {
 fn assigned_size_bytes(node: &Node, sha256: &str) -> Option<u64> {
     let assignments = node.vms.assignments();
     let specs = assignments.iter().flat_map(|assignment| &assignment.spec);
-    let mut images = specs.flat_map(|spec| spec.image.iter().chain(&spec.rescue).chain(spec.cdroms.values()));
+    let mut images = specs.flat_map(|spec| spec.images());
     let image = images.find(|image| image.sha256.eq_ignore_ascii_case(sha256))?;
     Some(image.size_bytes)
 }

@@ -44,6 +44,7 @@ mod routed;
 mod rules;
 mod seed;
 mod shaping;
+mod static_config;
 mod stored;
 mod sysctl;
 mod table;

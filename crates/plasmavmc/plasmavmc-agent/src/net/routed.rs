@@ -506,6 +506,15 @@ impl Routed {
         Ok(attachment)
     }
 
+    pub(super) async fn guest_mtu(&self, guest: &Guest) -> u16 {
+        let state = self.state.lock().await;
+        lan::guest_mtu(
+            state.tunnels.as_ref().map(Tunnels::link),
+            guest.network,
+            guest.options.mtu,
+        )
+    }
+
     /// Sets the security groups of an attached guest.
     pub(super) async fn set_security_groups(
         &self,

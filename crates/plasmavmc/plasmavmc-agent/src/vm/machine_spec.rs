@@ -24,7 +24,7 @@ pub(super) fn machine_spec(
     mut attachment: Attachment,
     accelerator: AcceleratorKind,
 ) -> MachineSpec {
-    if !hardware::has_cloud_init(spec) {
+    if !hardware::has_cloud_init(spec) || spec.container_image.is_some() {
         attachment.seed = None;
         attachment.seed_url = None;
     }
@@ -48,6 +48,7 @@ pub(super) fn machine_spec(
         hardware: Default::default(),
         uuid: spec.guest_uuid.clone(),
         root_serial: spec.root_serial.clone(),
+        microvm: Default::default(),
     }
 }
 

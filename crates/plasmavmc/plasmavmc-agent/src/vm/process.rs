@@ -7,11 +7,13 @@
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, Power, Restart, VmSpec};
 use plasmavmc_hypervisor::{AdoptOutcome, ExitReason, Hypervisor, Machine, RunState};
+use plasmavmc_init::exchange::Exit;
 
 use super::VmTask;
 use super::report::read_meter;
 use crate::command::StopOutcome;
 use crate::console::HISTORY_BYTES;
+use crate::container;
 use crate::error::VmError;
 use crate::journal::LiveConfig;
 use crate::start_order::power_generation;
@@ -126,8 +128,18 @@ impl VmTask {
             return Ok(());
         }
 
-        // Apply the restart policy. Returning an error restarts the guest after a backoff.
+        // A container powers off when its command ends. Any status but 0 is a failure.
         let should_run = assignment.power() == Power::On && self.shutdown_hold.is_none();
+        if ended == ExitReason::PoweredOff
+            && let Some(exit) = container::exit_of(&self.node, &self.id)
+            && exit != Exit::Code(0)
+            && should_run
+            && restart_policy(assignment) != Restart::Never
+        {
+            return Err(VmError::CommandFailed(container::describe(exit)));
+        }
+
+        // Apply the restart policy. Returning an error restarts the guest after a backoff.
         match (ended, restart_policy(assignment)) {
             (ExitReason::PoweredOff, Restart::OnFailure | Restart::Never)
             | (ExitReason::Crashed, Restart::Never) => self.leave_off(assignment),

@@ -12,6 +12,7 @@ use plasmavmc_hypervisor::{Hypervisor, HypervisorError, Machine};
 use tokio::time::Instant;
 
 use super::{Next, VmTask, start_turn};
+use crate::container;
 use crate::error::VmError;
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
@@ -185,7 +186,13 @@ impl VmTask {
                     StateCause::Crashed,
                     format!("{crash_reason}; the restart policy is `never`"),
                 ),
-                None => (StateCause::Other, "the guest shut down".to_owned()),
+                None => {
+                    let exit = container::exit_of(&self.node, &self.id);
+                    (
+                        StateCause::Other,
+                        exit.map_or("the guest shut down".to_owned(), container::describe),
+                    )
+                }
             };
             return Ok(self.stay_stopped(assignment, cause, reason).await);
         }

@@ -10,7 +10,7 @@ use super::{Next, POLL_INTERVAL, VmTask};
 use crate::error::VmError;
 use crate::journal::LiveConfig;
 use crate::volumes::ReadyVolume;
-use crate::{disks, hardware};
+use crate::{container, disks, hardware};
 
 impl VmTask {
     pub(super) async fn start(
@@ -45,10 +45,11 @@ impl VmTask {
             let media = hardware::fetch_media(&node, spec).await?;
             let rescue = disks::rescue_disk(&node, spec).await?;
             let (root, boot_volume) = disks::root_disk(&node, spec).await?;
-            Ok::<_, VmError>((media, rescue, root, boot_volume))
+            let microvm = container::microvm_spec(&node, spec).await?;
+            Ok::<_, VmError>((media, rescue, root, boot_volume, microvm))
         };
         let wait_for_next_poll = || Next::Wait(Instant::now() + POLL_INTERVAL);
-        let (media, rescue, root, boot_volume) = tokio::select! {
+        let (media, rescue, root, boot_volume, mut microvm) = tokio::select! {
             prepared = prepare_disks => match prepared {
                 Ok(prepared) => prepared,
                 Err(error) => {
@@ -80,6 +81,9 @@ impl VmTask {
         let volumes = self.prepare_volumes(&spec.volumes).await?;
         let is_guest_running = false;
         let (attachment, nics) = self.node.network.attach_all(&ports, is_guest_running).await?;
+        if let (Some(container), Some(port)) = (&mut microvm.container, ports.first()) {
+            container.config.network = Some(self.node.network.static_config(&port.guest).await?);
+        }
         self.node.fail_points.reach("agent.start.network").await;
 
         // Journal the guest's configuration, then launch the hypervisor.
@@ -97,6 +101,7 @@ impl VmTask {
         let machine_spec = MachineSpec {
             rescue,
             hardware,
+            microvm,
             ..machine_spec(&self.id, assignment, spec, all_disks, attachment, accelerator)
         };
         self.hotplug.invalidate();

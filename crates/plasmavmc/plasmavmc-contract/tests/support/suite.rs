@@ -46,6 +46,8 @@ pub(crate) struct BackendFixture {
     pub(crate) console_exchange: Option<(&'static str, &'static str)>,
     /// Console text that the guest prints repeatedly while it runs.
     pub(crate) tick_marker: Option<&'static str>,
+    /// Console input with which a ready guest ends by itself, and the exit reason that must result.
+    pub(crate) endings: &'static [(&'static str, ExitReason)],
     /// Makes the guest ignore the power button from its next start. Needed only for guests that would
     /// otherwise respond immediately.
     pub(crate) disable_power_button: Box<dyn Fn()>,
@@ -77,6 +79,7 @@ pub(crate) async fn run(fixture: &BackendFixture) {
     // Each of the remaining checks starts the machine anew and ends it.
     force_stops_after_grace_period(fixture).await;
     killed_process_is_reported_as_crashed(fixture).await;
+    guest_ends_by_itself(fixture).await;
     let has_real_processes = fixture.root.is_some();
     if has_real_processes {
         adopts_process_with_unrecorded_pid(fixture).await;
@@ -141,11 +144,9 @@ fn boot_count(fixture: &BackendFixture, machine: &dyn Machine) -> usize {
     console_text(machine).matches(fixture.boot_marker).count()
 }
 
-/// Returns whether the process exists and is not a zombie (state `Z`, after the name in parentheses).
 fn is_alive(pid: u32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rfind(')')
-        .is_some_and(|comm_end| !stat[comm_end..].starts_with(") Z"))
+    hearth_types::ProcessStat::parse(&stat).is_some_and(|stat| !stat.has_exited)
 }
 
 async fn rejects_invalid_specs(fixture: &BackendFixture) {
@@ -404,6 +405,43 @@ async fn killed_process_is_reported_as_crashed(fixture: &BackendFixture) {
     ));
     drop(machine);
     assert_eq!(adopt_ended(fixture).await.reason, ExitReason::Crashed);
+}
+
+/// Each start follows an ending of another kind, whose traces must not count.
+async fn guest_ends_by_itself(fixture: &BackendFixture) {
+    for (input, expected) in fixture.endings {
+        let mut machine = (fixture.open)().start(&fixture.spec).await.unwrap();
+        let is_ready = || {
+            console_text(&*machine)
+                .rsplit("-- the guest starts --")
+                .next()
+                .unwrap()
+                .contains(fixture.ready_marker)
+        };
+        wait::until_async("the guest is ready", BOOT_TIMEOUT, async || is_ready()).await;
+        assert_eq!(
+            machine.status().await.unwrap(),
+            RunState::Running,
+            "before `{input}`"
+        );
+        machine
+            .console()
+            .await
+            .unwrap()
+            .write_all(input.as_bytes())
+            .await
+            .unwrap();
+        let wait_for_end = async {
+            while machine.status().await.unwrap() == RunState::Running {
+                machine.changed().await;
+            }
+        };
+        assert!(
+            timeout(STOP_TIMEOUT, wait_for_end).await.is_ok(),
+            "`{input}` was not noticed"
+        );
+        assert_eq!(machine.end().await.unwrap(), *expected, "{input}");
+    }
 }
 
 fn record_path(fixture: &BackendFixture) -> PathBuf {

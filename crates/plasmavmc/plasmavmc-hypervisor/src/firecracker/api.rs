@@ -29,32 +29,32 @@ pub struct Request {
     /// `GET`, `PUT` or `PATCH`.
     pub method: &'static str,
     /// Path, with its leading slash.
-    pub path: &'static str,
+    pub path: String,
     /// The JSON body; `None` for `GET`.
     pub body: Option<Value>,
 }
 
 impl Request {
-    pub(super) fn get(path: &'static str) -> Self {
+    pub(super) fn get(path: &str) -> Self {
         Self {
             method: "GET",
-            path,
+            path: path.to_owned(),
             body: None,
         }
     }
 
-    pub(super) fn put(path: &'static str, body: Value) -> Self {
+    pub(super) fn put(path: &str, body: Value) -> Self {
         Self {
             method: "PUT",
-            path,
+            path: path.to_owned(),
             body: Some(body),
         }
     }
 
-    pub(super) fn patch(path: &'static str, body: Value) -> Self {
+    pub(super) fn patch(path: &str, body: Value) -> Self {
         Self {
             method: "PATCH",
-            path,
+            path: path.to_owned(),
             body: Some(body),
         }
     }
@@ -108,7 +108,7 @@ async fn exchange(machine_dir: &Path, request: &Request) -> Result<Value, Hyperv
 
     let mut message = hyper::Request::builder()
         .method(request.method)
-        .uri(request.path)
+        .uri(&request.path)
         .header("Host", "localhost")
         .header("Accept", "application/json");
     if request.body.is_some() {

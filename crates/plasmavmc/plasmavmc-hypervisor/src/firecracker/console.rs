@@ -7,7 +7,7 @@
 //! The *owner* of a VM is the process that manages it, normally the node agent.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, Read, Seek, SeekFrom};
+use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::Path;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -20,6 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::unix::pipe;
 use tokio::time::{Sleep, sleep};
 
+use super::ending::START_LINE;
 use crate::HypervisorError;
 use crate::serial::CONSOLE_LOG;
 
@@ -43,7 +44,8 @@ pub(super) fn create_stdio(machine_dir: &Path) -> Result<(File, File), Hyperviso
     let stdin = OpenOptions::new().read(true).write(true).open(&input);
     let stdin = stdin.map_err(HypervisorError::io("open", input))?;
     let stdout = OpenOptions::new().create(true).append(true).open(&output);
-    let stdout = stdout.map_err(HypervisorError::io("open", output))?;
+    let mut stdout = stdout.map_err(HypervisorError::io("open", &output))?;
+    write!(stdout, "\r\n{START_LINE}\r\n").map_err(HypervisorError::io("write", output))?;
     Ok((stdin, stdout))
 }
 
@@ -119,7 +121,6 @@ impl AsyncWrite for ConsoleConnection {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::io::Write;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     #[tokio::test]

@@ -15,54 +15,58 @@ use serde_json::{Value, json};
 
 use super::api::{Request, call};
 use super::console::ConsoleConnection;
+use super::ending::{self, Ending};
+use super::launch::Launcher;
 use super::plan::LOG;
-use super::{Settings, launch_machine};
+use super::volumes;
+use crate::guest_agent::VSOCK_SOCKET;
+use crate::hypervisor::{GUEST_PANICKED, VOLUMES_LOST};
 use crate::intent::{ExitReason, Intent};
+use crate::kvm::layers::Chain;
 use crate::machine_dirs::kill;
 use crate::process::ProcessIdentity;
-use crate::serial::{self, ConsoleStream, tail};
-use crate::{HypervisorError, Machine, MachineInfo, RunState};
+use crate::serial::{self, CONSOLE_LOG, ConsoleStream};
+use crate::{AgentChannel, GuestProbe, HypervisorError, Machine, MachineInfo, PluggedDisk, RunState};
 
-/// How often to check whether the process is still alive.
+/// How often to check whether the guest has ended.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long to wait for the process to exit after an API request has failed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
-/// The message that Firecracker logs last when the guest has shut down by itself.
-const CLEAN_EXIT_MESSAGE: &str = "Firecracker exiting successfully";
+/// How long the console must stay silent after the message of a halt.
+const HALT_CONFIRMATION_TIME: Duration = Duration::from_millis(200);
 /// The state that Firecracker reports for a machine that is still being configured.
 pub(super) const NOT_STARTED: &str = "Not started";
-/// How much of the log's tail is searched for the exit message.
-const LOG_TAIL_BYTES: usize = 4096;
 /// Firecracker's log is truncated once it occupies more than this on disk. Allocated blocks are measured
 /// because the log is not opened for appending: after truncation it regains its apparent length, with a hole.
 const MAX_LOG_BYTES: u64 = 1 << 20;
 /// The unit in which `stat` counts allocated blocks.
 const STAT_BLOCK_BYTES: u64 = 512;
 
-/// Whether the guest shut down cleanly. Firecracker exits together with its guest, so only its log can tell.
-fn exited_cleanly(dir: &Path) -> bool {
-    let log_tail = tail(&dir.join(LOG), LOG_TAIL_BYTES).unwrap_or_default();
-    String::from_utf8_lossy(&log_tail).contains(CLEAN_EXIT_MESSAGE)
-}
-
-/// Corrects the exit reason of a machine whose exit was not recorded: an apparent crash was a power-off if
-/// the log shows a clean exit.
+/// Corrects the exit reason of a machine whose process exited while no owner was watching.
 pub(super) fn refine_exit_reason(dir: &Path, intent: &Intent, reason: ExitReason) -> ExitReason {
-    let is_recorded = intent.ended.is_some();
-    match reason {
-        ExitReason::Crashed if !is_recorded && exited_cleanly(dir) => ExitReason::PoweredOff,
-        other => other,
+    if reason != ExitReason::Crashed || intent.ended.is_some() {
+        return reason;
+    }
+    match ending::of_exited_process(dir) {
+        Ending::Halted => ExitReason::PoweredOff,
+        Ending::Reset => ExitReason::Rebooted,
+        Ending::Panicked | Ending::Crashed => ExitReason::Crashed,
     }
 }
 
 /// A handle to a Firecracker process. It holds no connection, because each API request opens its own.
 #[derive(Debug)]
 pub(super) struct FirecrackerMachine {
-    settings: Arc<Settings>,
+    launcher: Arc<Launcher>,
     dir: PathBuf,
     intent: Intent,
     process: ProcessIdentity,
     info: MachineInfo,
+    /// The process that serves the guest's volumes.
+    volume_daemon: Option<ProcessIdentity>,
+    /// A guest answers Ctrl+Alt+Del with a reboot, which then counts as a power-off.
+    was_asked_to_stop: bool,
+    resumes: u64,
     /// Set once this handle has ended the machine.
     exit_reason: Option<ExitReason>,
 }
@@ -70,7 +74,7 @@ pub(super) struct FirecrackerMachine {
 impl FirecrackerMachine {
     /// Creates a handle for the live process that the intent record names.
     pub(super) fn from_intent(
-        settings: Arc<Settings>,
+        launcher: Arc<Launcher>,
         dir: PathBuf,
         intent: Intent,
     ) -> Result<Self, HypervisorError> {
@@ -87,7 +91,10 @@ impl FirecrackerMachine {
             accelerator: intent.accelerator.clone(),
         };
         Ok(Self {
-            settings,
+            launcher,
+            volume_daemon: volumes::find(&dir),
+            was_asked_to_stop: false,
+            resumes: 0,
             dir,
             intent,
             process: run.process,
@@ -96,17 +103,69 @@ impl FirecrackerMachine {
         })
     }
 
-    fn state_after_exit(&self) -> RunState {
-        if exited_cleanly(&self.dir) {
-            RunState::PoweredOff
-        } else {
-            RunState::Gone
+    fn state_after(&self, ending: Ending) -> RunState {
+        match ending {
+            Ending::Halted => RunState::PoweredOff,
+            Ending::Reset if self.was_asked_to_stop => RunState::PoweredOff,
+            Ending::Panicked => RunState::Paused(GUEST_PANICKED.to_owned()),
+            Ending::Reset | Ending::Crashed => RunState::Gone,
         }
+    }
+
+    fn state_after_exit(&self) -> RunState {
+        self.state_after(ending::of_exited_process(&self.dir))
+    }
+
+    fn has_lost_volumes(&self) -> bool {
+        let has_daemon = self.volume_daemon.as_ref().is_some_and(ProcessIdentity::is_alive);
+        !self.intent.spec.volumes.is_empty() && !has_daemon
+    }
+
+    /// Returns how the guest has ended although its process is alive, if it has.
+    async fn confirmed_ending(&self) -> Option<Ending> {
+        let console = ending::console_tail(&self.dir);
+        let ending = ending::of_live_process(&console)?;
+        tokio::time::sleep(HALT_CONFIRMATION_TIME).await;
+        (ending::console_tail(&self.dir) == console).then_some(ending)
+    }
+
+    /// Firecracker sends no events, so this polls for what can happen without a request.
+    async fn wait_for_ending(&self) {
+        let mut read_length = None;
+        loop {
+            // Wait even if the guest has already ended, so that a caller's loop does not spin.
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let length = fs::metadata(self.dir.join(CONSOLE_LOG)).ok().map(|log| log.len());
+            let has_new_output = std::mem::replace(&mut read_length, length) != length;
+            let has_ended =
+                has_new_output && ending::of_live_process(&ending::console_tail(&self.dir)).is_some();
+            if has_ended || !self.process.is_alive() || self.has_lost_volumes() {
+                return;
+            }
+        }
+    }
+
+    fn open_volumes(&self) -> Result<Vec<PluggedDisk>, HypervisorError> {
+        let mut disks = Vec::new();
+        for volume in &self.intent.spec.volumes {
+            disks.push(PluggedDisk {
+                id: volume.id.clone(),
+                in_guest: true,
+                size_bytes: Chain::read(&volume.path)?.size_bytes,
+            });
+        }
+        Ok(disks)
     }
 
     pub(super) async fn query_state(&mut self) -> Result<RunState, HypervisorError> {
         if !self.process.is_alive() {
             return Ok(self.state_after_exit());
+        }
+        if let Some(ending) = self.confirmed_ending().await {
+            return Ok(self.state_after(ending));
+        }
+        if self.has_lost_volumes() {
+            return Ok(RunState::Paused(VOLUMES_LOST.to_owned()));
         }
         let response = match call(&self.dir, &Request::get("/")).await {
             Ok(response) => response,
@@ -142,6 +201,7 @@ impl FirecrackerMachine {
     async fn send_ctrl_alt_del(&mut self) -> Result<(), HypervisorError> {
         self.require_guest("be shut down").await?;
         let request = Request::put("/actions", json!({"action_type": "SendCtrlAltDel"}));
+        self.was_asked_to_stop = true;
         call(&self.dir, &request).await.map(drop)
     }
 
@@ -152,7 +212,7 @@ impl FirecrackerMachine {
         kill(&self.process, &self.dir).await?;
         self.intent.run = None;
         self.intent.write(&self.dir)?;
-        let restarted = launch_machine(&self.settings, &self.dir, &mut self.intent).await?;
+        let restarted = self.launcher.launch(&self.dir, &mut self.intent).await?;
         *self = restarted;
         Ok(())
     }
@@ -162,13 +222,15 @@ impl FirecrackerMachine {
             return Ok(reason.clone());
         }
         let reason = match self.query_state().await {
-            Ok(RunState::Gone) => ExitReason::Crashed,
+            Ok(RunState::Gone) => refine_exit_reason(&self.dir, &self.intent, ExitReason::Crashed),
+            Ok(state) if state.crash_reason().is_some() => ExitReason::Crashed,
             Ok(RunState::PoweredOff) => ExitReason::PoweredOff,
             Ok(RunState::Running | RunState::Paused(_)) | Err(_) => ExitReason::Forced,
         };
         // Killing the process loses no writes: with `cache_type` Writeback they are in the host's page cache,
         // not in the process.
         kill(&self.process, &self.dir).await?;
+        self.launcher.clean_up(&self.dir).await?;
         self.intent.run = None;
         self.intent.ended = Some(reason.clone());
         self.exit_reason = Some(reason.clone());
@@ -187,15 +249,28 @@ impl Machine for FirecrackerMachine {
     }
 
     fn changed(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(self.wait_for_ending())
+    }
+
+    fn probe_guest(&mut self) -> BoxFuture<'_, Result<GuestProbe, HypervisorError>> {
         Box::pin(async {
-            // Firecracker sends no events. The only change that happens without a request is the exit of the
-            // process.
-            while self.process.is_alive() {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-            // Wait even if the process is already gone, so that a caller's loop does not spin.
-            tokio::time::sleep(POLL_INTERVAL).await;
+            // Only a connection shows whether a guest agent listens. An earlier release gave guests no vsock.
+            let has_vsock = self.dir.join(VSOCK_SOCKET).exists();
+            Ok(GuestProbe {
+                running: self.query_state().await? == RunState::Running,
+                resumes: self.resumes,
+                channel: if has_vsock {
+                    AgentChannel::Open(self.dir.clone())
+                } else {
+                    AgentChannel::Absent
+                },
+                ..GuestProbe::default()
+            })
         })
+    }
+
+    fn disks(&mut self) -> BoxFuture<'_, Result<Vec<PluggedDisk>, HypervisorError>> {
+        Box::pin(async { self.open_volumes() })
     }
 
     fn press_power_button(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
@@ -207,6 +282,7 @@ impl Machine for FirecrackerMachine {
     }
 
     fn resume(&mut self) -> BoxFuture<'_, Result<(), HypervisorError>> {
+        self.resumes += 1;
         Box::pin(self.set_state("Resumed", "be resumed"))
     }
 

@@ -5,8 +5,8 @@
 //! with QEMU, the process is detached from its owner.
 //!
 //! The backend has no user-mode network, hot-plug, graphical console or migration. Its capabilities say so,
-//! and such requests fail with an explanation. A reboot from inside the guest ends the machine. The disk is a
-//! full, sparse copy of the image rather than an overlay.
+//! and such requests fail with an explanation. A reboot from inside the guest ends the process. The disk of a VM
+//! that is not a container is a full, sparse copy of its image.
 //!
 //! As under QEMU, guests get metadata from the agent's metadata service and the seed drive. Firecracker's own
 //! metadata service stays disabled, because it would intercept those requests.
@@ -17,35 +17,38 @@
 mod api;
 mod console;
 mod disk;
+mod ending;
 mod jail;
+mod launch;
 mod machine;
 pub mod plan;
+mod probe;
+pub mod toy_kernel;
+mod volumes;
 
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use tokio::process::Command;
 
 use crate::boot::check_file;
-use crate::files::remove_file;
 use crate::intent::Intent;
-use crate::machine_dirs::{MachineDirs, MachineLookup, launch, wait_for_socket};
+use crate::machine_dirs::{MachineDirs, MachineLookup};
+use crate::microvm::{Availability, KernelCache, KernelFormat};
 use crate::{
     Accelerator, AcceleratorKind, AdoptOutcome, Capabilities, DirectBoot, Hypervisor, HypervisorError,
-    Inventory, Machine, MachineId, MachineSpec, RunState, host_boot_id, process,
+    Inventory, Machine, MachineId, MachineSpec, RunState, host_boot_id, kvm, process,
 };
-use jail::Jail;
+use launch::Launcher;
 use machine::FirecrackerMachine;
 
 pub use api::Request;
 
 const NAME: &str = "firecracker";
-/// The file that receives Firecracker's stderr, which has the messages from before its log is open.
-const STDERR_FILE: &str = "firecracker.err";
 const DEFAULT_ARGS: &str = "console=ttyS0 reboot=k panic=1 root=/dev/vda rw";
+/// Firecracker has no PCI bus, and of a keyboard controller only the reset line and three keys.
+const DEVICE_ARGS: &str = "reboot=k pci=off i8042.noaux i8042.nomux i8042.dumbkbd";
 
 /// The operator's settings for Firecracker on a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,8 +60,9 @@ pub struct Settings {
     /// exists and the agent runs as root.
     #[serde(default)]
     pub jailer: Option<PathBuf>,
-    /// The kernel that guests boot.
-    pub kernel: PathBuf,
+    /// The kernel for VMs that have no kernel image.
+    #[serde(default)]
+    pub kernel: Option<PathBuf>,
     /// The initial RAM disk, if the kernel needs one.
     #[serde(default)]
     pub initrd: Option<PathBuf>,
@@ -72,18 +76,9 @@ fn default_args() -> String {
 }
 
 impl Settings {
-    fn boot(&self) -> DirectBoot {
-        DirectBoot {
-            kernel: self.kernel.clone(),
-            initrd: self.initrd.clone(),
-            args: self.boot_args.clone(),
-        }
-    }
-
     /// Validates the settings, looks for the default jailer, and canonicalizes `program`.
     fn resolve(mut self) -> Result<Self, HypervisorError> {
         check_file(&self.program, NAME)?;
-        self.boot().check(NAME)?;
         let is_root = nix::unistd::geteuid().is_root();
         match &self.jailer {
             Some(jailer) if is_root => check_file(jailer, NAME)?,
@@ -113,9 +108,12 @@ impl Settings {
 /// The Firecracker backend.
 #[derive(Debug)]
 pub struct FirecrackerBackend {
-    settings: Arc<Settings>,
+    launcher: Arc<Launcher>,
     machine_dirs: MachineDirs,
     accelerator: Accelerator,
+    availability: Availability,
+    /// The backend whose accelerator shows whether Linux boots under this host's KVM.
+    kvm_witness: Option<Arc<dyn Hypervisor>>,
 }
 
 impl FirecrackerBackend {
@@ -125,14 +123,64 @@ impl FirecrackerBackend {
     /// # Errors
     /// Fails if a file named in `settings` cannot be opened, or if `root` cannot be created or resolved.
     pub fn new(root: &Path, settings: Settings) -> Result<Self, HypervisorError> {
+        Self::open(root, settings.resolve()?)
+    }
+
+    fn open(root: &Path, settings: Settings) -> Result<Self, HypervisorError> {
+        let machine_dirs = MachineDirs::open(root, claimed_dir)?;
+        let Settings {
+            kernel,
+            initrd,
+            boot_args,
+            ..
+        } = settings.clone();
+        let node_kernel = DirectBoot::from_settings(kernel, initrd, boot_args)?;
+        let launcher = Launcher {
+            kernels: KernelCache::new(
+                machine_dirs.root(),
+                NAME,
+                KernelFormat::Elf,
+                DEVICE_ARGS,
+                node_kernel,
+            )?,
+            limits: kvm::Settings {
+                disable: vec!["cgroup".to_owned()],
+                ..kvm::Settings::default()
+            },
+            settings,
+        };
         Ok(Self {
-            settings: Arc::new(settings.resolve()?),
-            machine_dirs: MachineDirs::open(root, claimed_dir)?,
+            launcher: Arc::new(launcher),
+            machine_dirs,
             accelerator: Accelerator {
                 kind: AcceleratorKind::Kvm,
                 reason: "Firecracker supports only KVM".to_owned(),
             },
+            availability: Availability::unknown(),
+            kvm_witness: None,
         })
+    }
+
+    /// Gives guests the cgroups and disk limits that QEMU's guests have. By default they have neither.
+    #[must_use]
+    pub fn with_limits(mut self, limits: kvm::Settings) -> Self {
+        Arc::make_mut(&mut self.launcher).limits = limits;
+        self
+    }
+
+    /// Makes the backend unavailable while `qemu` has found KVM unusable.
+    pub(crate) fn requiring_kvm_of(mut self, qemu: Arc<dyn Hypervisor>) -> Self {
+        self.kvm_witness = Some(qemu);
+        self
+    }
+
+    async fn try_start(&self) -> Result<(), String> {
+        match self.kvm_witness.as_ref().map(|qemu| qemu.accelerator()) {
+            Some(accelerator) if accelerator.kind != AcceleratorKind::Kvm => {
+                Err(format!("it needs KVM: {}", accelerator.reason))
+            }
+            _ => probe::run(self).await,
+        }
     }
 
     /// Returns a machine's directory.
@@ -147,10 +195,11 @@ impl FirecrackerBackend {
         disk::ensure(&spec.disk, &dir.join(plan::DISK)).await?;
         let mut intent = Intent::new(spec.clone(), self.accelerator.kind.as_str(), host_boot_id());
         intent.write(&dir)?;
-        match launch_machine(&self.settings, &dir, &mut intent).await {
+        match self.launcher.launch(&dir, &mut intent).await {
             Ok(machine) => Ok(Box::new(machine)),
             Err(error) => {
                 self.machine_dirs.clear_failed_start(&dir, intent).await;
+                self.launcher.clean_up(&dir).await?;
                 Err(error)
             }
         }
@@ -164,9 +213,9 @@ impl FirecrackerBackend {
             MachineLookup::Ended(intent, reason) => {
                 let epoch = intent.spec.epoch;
                 let generation = intent.spec.generation;
-                // If the process exited while no owner was watching, only Firecracker's log shows whether the
-                // guest powered off.
-                let reason = machine::refine_exit_reason(&self.machine_dirs.dir_of(id), &intent, reason);
+                let dir = self.machine_dirs.dir_of(id);
+                let reason = machine::refine_exit_reason(&dir, &intent, reason);
+                self.launcher.clean_up(&dir).await?;
                 self.machine_dirs.record_exit(intent, &reason)?;
                 return Ok(AdoptOutcome::Ended {
                     epoch,
@@ -177,15 +226,16 @@ impl FirecrackerBackend {
         };
 
         // The previous owner may have died before it moved the API socket out of the jail.
-        if self.settings.jailer.is_some() {
-            Jail::new(&self.settings.program, &dir).move_socket_out()?;
+        if let Some(jail) = self.launcher.jail(&dir) {
+            jail.move_socket_out(api::SOCKET)?;
         }
         let mut machine =
-            FirecrackerMachine::from_intent(self.settings.clone(), dir.clone(), intent.clone())?;
+            FirecrackerMachine::from_intent(self.launcher.clone(), dir.clone(), intent.clone())?;
         if machine.query_state().await? == RunState::Paused(machine::NOT_STARTED.to_owned()) {
             // The previous owner died while configuring the machine. The guest never ran, so killing the
             // process loses nothing.
             self.machine_dirs.clear_failed_start(&dir, intent.clone()).await;
+            self.launcher.clean_up(&dir).await?;
             return Ok(AdoptOutcome::Ended {
                 epoch: intent.spec.epoch,
                 generation: intent.spec.generation,
@@ -206,61 +256,9 @@ impl FirecrackerBackend {
                 self.machine_dirs.kill_claiming_process(id).await?;
             }
         }
+        self.launcher.clean_up(&self.machine_dir(id)).await?;
         self.machine_dirs.remove(id)
     }
-}
-
-/// Spawns Firecracker for an intent record, configures it, and starts the guest. The disk must already exist.
-async fn launch_machine(
-    settings: &Arc<Settings>,
-    dir: &Path,
-    intent: &mut Intent,
-) -> Result<FirecrackerMachine, HypervisorError> {
-    for stale in [api::SOCKET, plan::LOG] {
-        remove_file(&dir.join(stale))?;
-    }
-    let stderr_path = dir.join(STDERR_FILE);
-    let stderr = File::create(&stderr_path).map_err(HypervisorError::io("make", &stderr_path))?;
-    let (stdin, stdout) = console::create_stdio(dir)?;
-
-    // The jail rewrites the paths in these copies.
-    let mut spec = intent.spec.clone();
-    let mut boot = settings.boot();
-    let mut command = Command::new("setsid");
-    command
-        .arg(settings.jailer.as_ref().unwrap_or(&settings.program))
-        .args(["--id", spec.id.as_str()]);
-    let jail = if settings.jailer.is_some() {
-        Some(Jail::new(&settings.program, dir))
-    } else {
-        None
-    };
-    if let Some(jail) = &jail {
-        jail.prepare(&mut spec, &mut boot)?;
-        command.args(jail.arguments());
-    }
-    let requests = plan::requests(&spec, &boot)?;
-    // Use a relative path, because a socket path is limited to 107 bytes.
-    command
-        .args(["--api-sock", api::SOCKET])
-        .current_dir(dir)
-        .stdin(stdin)
-        .stdout(stdout)
-        .stderr(stderr);
-
-    // `launch` spawns the process and then runs the closure, which configures and starts the guest.
-    launch(command, NAME, dir, &stderr_path, intent, async |intent| {
-        if let Some(jail) = &jail {
-            wait_for_socket(&jail.socket()).await?;
-            jail.move_socket_out()?;
-        }
-        wait_for_socket(&dir.join(api::SOCKET)).await?;
-        for request in &requests {
-            api::call_at_start(dir, request).await?;
-        }
-        FirecrackerMachine::from_intent(settings.clone(), dir.to_owned(), intent)
-    })
-    .await
 }
 
 /// Returns the machine directory that a process claims as its own, or `None` if the process is not a
@@ -293,6 +291,18 @@ impl Hypervisor for FirecrackerBackend {
 
     fn accelerator(&self) -> &Accelerator {
         &self.accelerator
+    }
+
+    fn probe(&self) -> BoxFuture<'_, ()> {
+        Box::pin(self.availability.probe(NAME, self.try_start()))
+    }
+
+    fn unavailable_reason(&self) -> Option<String> {
+        self.availability.problem()
+    }
+
+    fn has_node_kernel(&self) -> bool {
+        self.launcher.kernels.has_node_kernel()
     }
 
     fn capabilities(&self) -> Capabilities {

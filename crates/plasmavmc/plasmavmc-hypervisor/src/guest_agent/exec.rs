@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::json;
 
 use super::{COMMAND_TIMEOUT, GuestAgent, GuestAgentError, decode_base64, encode_base64};
@@ -114,6 +115,12 @@ impl GuestAgent {
 
     /// Kills a command that [`Self::exec`] started, together with its descendants.
     pub async fn kill(&mut self, pid: u32) -> Result<(), GuestAgentError> {
+        if self.is_init().await? {
+            return self
+                .call::<IgnoredAny>("hearth-kill", json!({ "pid": pid }))
+                .await
+                .map(drop);
+        }
         let pid = pid.to_string();
         let result = if self.is_windows().await? {
             self.run("taskkill", &["/F", "/T", "/PID", &pid]).await

@@ -62,13 +62,8 @@ impl GuestAgent {
             count: usize,
         }
         let is_first_chunk = offset == 0;
-        if is_first_chunk && !self.is_windows().await? {
-            let mode = format!("{mode:o}");
-            let created = self.run("sh", &["-c", CREATE_SCRIPT, "sh", path, &mode]).await?;
-            if created.exit_code != Some(0) {
-                let reason = String::from_utf8_lossy(&created.stderr);
-                return Err(GuestAgentError::Rejected(truncate(reason.trim())));
-            }
+        if is_first_chunk {
+            self.create_unless_present(path, &format!("{mode:o}")).await?;
         }
         let fopen_mode = if is_first_chunk { "wb" } else { "r+b" };
         let handle = self.open(path, fopen_mode, offset).await?;
@@ -83,6 +78,20 @@ impl GuestAgent {
         if written_bytes != data.len() {
             let reason = "the file was written only in part; the guest's disk may be full";
             return Err(GuestAgentError::Rejected(reason.to_owned()));
+        }
+        Ok(())
+    }
+
+    async fn create_unless_present(&mut self, path: &str, mode: &str) -> Result<(), GuestAgentError> {
+        if self.is_init().await? {
+            let arguments = json!({ "path": path, "mode": mode });
+            self.call::<IgnoredAny>("hearth-file-create", arguments).await?;
+        } else if !self.is_windows().await? {
+            let created = self.run("sh", &["-c", CREATE_SCRIPT, "sh", path, mode]).await?;
+            if created.exit_code != Some(0) {
+                let reason = String::from_utf8_lossy(&created.stderr);
+                return Err(GuestAgentError::Rejected(truncate(reason.trim())));
+            }
         }
         Ok(())
     }

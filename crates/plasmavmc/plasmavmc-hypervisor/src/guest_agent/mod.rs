@@ -26,6 +26,9 @@ pub use exec::{ExecOutput, ExecSpec};
 /// The name of the channel's socket in the VM's directory.
 pub(crate) const SOCKET: &str = "qga.sock";
 
+/// The name of the socket through which Firecracker connects to the guest's vsock ports.
+pub(crate) const VSOCK_SOCKET: &str = "vsock.sock";
+
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longer than other commands' timeout, because freezing flushes the guest's page cache and runs its hooks.
 const FREEZE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -41,6 +44,9 @@ pub enum GuestAgentError {
     /// The channel is broken, usually because the VM has stopped.
     #[error("the connection to the guest agent failed: {0}")]
     Io(#[from] std::io::Error),
+    /// Nothing in the guest listens on the vsock port.
+    #[error("the guest agent is not running")]
+    NotListening,
     /// The command timed out, but may still run in the guest.
     #[error("the guest agent did not respond in time")]
     Timeout,
@@ -197,6 +203,24 @@ impl GuestAgent {
         self.call::<IgnoredAny>("guest-set-time", json!({ "time": time }))
             .await
             .map(drop)
+    }
+
+    /// Sends a signal, given by its name or number, to a container's command.
+    pub async fn signal_command(&mut self, signal: &str) -> Result<(), GuestAgentError> {
+        self.call::<IgnoredAny>("hearth-signal", json!({ "signal": signal }))
+            .await
+            .map(drop)
+    }
+
+    /// Whether the guest agent is `hearth-init`, which has commands in place of shell scripts.
+    async fn is_init(&mut self) -> Result<bool, GuestAgentError> {
+        if self.connection.is_none() {
+            self.ping().await?;
+        }
+        Ok(self
+            .connection
+            .as_ref()
+            .is_some_and(|connection| connection.is_init))
     }
 
     async fn call<T: DeserializeOwned>(

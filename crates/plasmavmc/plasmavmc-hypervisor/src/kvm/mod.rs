@@ -38,12 +38,12 @@ mod profile;
 mod program;
 mod qmp;
 mod resize;
-mod sandbox;
+pub(crate) mod sandbox;
 mod settings;
 pub mod state_files;
 mod tpm;
 pub mod volume_file;
-mod volumes;
+pub(crate) mod volumes;
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -54,6 +54,7 @@ use plasmavmc_core::device::HostDevice;
 use crate::files::remove_file;
 use crate::intent::Intent;
 use crate::machine_dirs::{MachineDirs, MachineLookup, launch, wait_for_socket};
+use crate::microvm::{Availability, KernelCache, KernelFormat, prepare_exchange};
 use crate::{
     Accelerator, AcceleratorKind, AcceleratorPreference, AdoptOutcome, Capabilities, ConsoleStream,
     DirectBoot, HostInfo, HostSettings, Hypervisor, HypervisorError, IncomingMigration, Inventory, Machine,
@@ -71,7 +72,7 @@ pub(crate) use names::MONITOR;
 pub(crate) use profile::Profile;
 pub use settings::{Confinement, Settings};
 
-const MICROVM: &str = "microvm";
+pub(crate) const MICROVM: &str = "microvm";
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
 /// The QEMU backend.
@@ -82,13 +83,19 @@ pub struct KvmBackend {
     /// The settings for retrying a failed KVM probe. `None` unless the accelerator is chosen automatically.
     probe_retry_settings: Option<HostSettings>,
     /// Overrides `accelerator` once a retried KVM probe has succeeded.
-    recovered_accelerator: OnceLock<Accelerator>,
+    recovered_accelerator: Arc<OnceLock<Accelerator>>,
     /// Finds out what the host's QEMU and CPU support, and caches the result.
-    host: HostProbe,
+    host: Arc<HostProbe>,
     /// The host devices that the last passthrough probe found.
     devices: Mutex<Vec<HostDevice>>,
-    /// If set, this backend runs microvms that boot this kernel.
-    microvm: Option<DirectBoot>,
+    /// Set if this backend runs microVMs.
+    microvm: Option<Microvm>,
+}
+
+#[derive(Debug)]
+struct Microvm {
+    kernels: Arc<KernelCache>,
+    availability: Availability,
 }
 
 impl KvmBackend {
@@ -113,27 +120,34 @@ impl KvmBackend {
         Ok(Self {
             machine_dirs: MachineDirs::open(root, claimed_dir)?,
             probe_retry_settings: None,
-            recovered_accelerator: OnceLock::new(),
+            recovered_accelerator: Arc::default(),
             devices: Mutex::default(),
-            host: HostProbe::new(root, settings)?,
+            host: Arc::new(HostProbe::new(root, settings)?),
             accelerator,
             microvm: None,
         })
     }
 
-    /// Creates the `microvm` backend. It uses QEMU's smallest machine type, has no screen or hot-plug, and
-    /// boots a kernel from the host.
+    /// Creates the `microvm` backend, which shares this one's settings and probes. It uses QEMU's smallest machine
+    /// type, and has no firmware, screen or hot-plug. `node_kernel` is for VMs that have no kernel image.
     ///
     /// # Errors
-    /// Same as [`KvmBackend::new`]. Also fails if a file named in `boot` cannot be opened.
-    pub fn microvm(root: &Path, accelerator: Accelerator, boot: DirectBoot) -> Result<Self, HypervisorError> {
-        Self::new(root, accelerator)?.into_microvm(boot)
-    }
-
-    pub(crate) fn into_microvm(mut self, boot: DirectBoot) -> Result<Self, HypervisorError> {
-        boot.check(MICROVM)?;
-        self.microvm = Some(boot);
-        Ok(self)
+    /// Same as [`KvmBackend::new`]. Also fails if a file named in `node_kernel` cannot be opened.
+    pub fn microvm(&self, root: &Path, node_kernel: Option<DirectBoot>) -> Result<Self, HypervisorError> {
+        let machine_dirs = MachineDirs::open(root, claimed_dir)?;
+        let microvm = Microvm {
+            kernels: KernelCache::new(machine_dirs.root(), MICROVM, KernelFormat::Any, "", node_kernel)?,
+            availability: Availability::unknown(),
+        };
+        Ok(Self {
+            machine_dirs,
+            accelerator: self.accelerator.clone(),
+            probe_retry_settings: None,
+            recovered_accelerator: self.recovered_accelerator.clone(),
+            host: self.host.clone(),
+            devices: Mutex::default(),
+            microvm: Some(microvm),
+        })
     }
 
     /// Probes the host immediately, so that the node can report its capabilities before any guest starts.
@@ -155,6 +169,10 @@ impl KvmBackend {
     /// Probes the host again. If guests are emulated only because the KVM probe failed, retries that probe
     /// too.
     async fn refresh_probes(&self) {
+        // The `kvm` backend refreshes what the two share.
+        if self.microvm.is_some() {
+            return;
+        }
         if let Some(host) = &self.probe_retry_settings
             && self.accelerator().kind == AcceleratorKind::Tcg
             && let Some(kvm) = probe::retry(host.probe_image.as_deref(), &host.probe_cache_dir).await
@@ -176,10 +194,18 @@ impl KvmBackend {
 
     async fn start_machine(&self, spec: &MachineSpec) -> Result<Box<dyn Machine>, HypervisorError> {
         spec.validate()?;
+        let boot;
         let board = match &self.microvm {
-            Some(boot) => {
-                spec.require_root_disk_only(MICROVM)?;
-                Board::Microvm(boot)
+            Some(microvm) => {
+                spec.check_microvm(MICROVM)?;
+                boot = microvm.kernels.boot_for(spec).await?;
+                Board::Microvm(&boot)
+            }
+            None if !spec.microvm.is_default() => {
+                return Err(HypervisorError::Unsupported {
+                    hypervisor: "kvm",
+                    operation: "boot a kernel image or a container; use `microvm`".to_owned(),
+                });
             }
             // `None` boots the guest instead of waiting for an incoming migration.
             None => Board::Q35(None),
@@ -316,7 +342,7 @@ async fn prepare_machine_dir(spec: &MachineSpec, dir: &Path) -> Result<(), Hyper
     }
     tpm::stop(dir).await?;
     launch::save_crash_log(dir)?;
-    Ok(())
+    prepare_exchange(spec, dir)
 }
 
 /// Starts the guest's TPM emulator, if it has a TPM, and then QEMU. Connects to QEMU's monitor.
@@ -387,6 +413,25 @@ impl Hypervisor for KvmBackend {
 
     fn refresh(&self) -> BoxFuture<'_, ()> {
         Box::pin(self.refresh_probes())
+    }
+
+    fn probe(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async {
+            if let Some(microvm) = &self.microvm {
+                let start = host::query::start_microvm(&self.host.settings.program, self.accelerator().kind);
+                microvm.availability.probe(MICROVM, start).await;
+            }
+        })
+    }
+
+    fn unavailable_reason(&self) -> Option<String> {
+        self.microvm.as_ref()?.availability.problem()
+    }
+
+    fn has_node_kernel(&self) -> bool {
+        self.microvm
+            .as_ref()
+            .is_some_and(|microvm| microvm.kernels.has_node_kernel())
     }
 
     fn capabilities(&self) -> Capabilities {

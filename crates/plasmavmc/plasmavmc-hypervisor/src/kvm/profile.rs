@@ -137,6 +137,7 @@ impl GuestProfile {
     pub(super) fn for_microvm(spec: &MachineSpec, host: &HostInfo) -> Self {
         Self {
             cpu_model: spec.platform.cpu_model.clone(),
+            pvpanic: host.has_feature(features::PVPANIC),
             vhost_net: true,
             address_bits: kvm_address_bits(host),
             ..Self::default()

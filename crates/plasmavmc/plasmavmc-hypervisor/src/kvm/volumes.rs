@@ -20,7 +20,7 @@ const NAME_CHARS: usize = 27;
 const BASE_32: &[u8; 32] = b"0123456789abcdefghijklmnopqrstuv";
 
 /// Returns the name of a volume's block node: `v`, followed by the volume's ID in base 32.
-pub(super) fn node_name(id: &DiskId) -> String {
+pub(crate) fn node_name(id: &DiskId) -> String {
     let mut number = id.to_u128();
     let mut digits = Vec::with_capacity(NAME_CHARS);
     for _ in 1..NAME_CHARS {
@@ -61,7 +61,7 @@ pub(super) fn device_name(id: &DiskId) -> String {
 }
 
 /// The block graph of a volume, for the QEMU of the VM in `vm_dir`.
-pub(super) fn blockdev(volume: &VolumeDisk, vm_dir: &Path) -> Result<Value, HypervisorError> {
+pub(crate) fn blockdev(volume: &VolumeDisk, vm_dir: &Path) -> Result<Value, HypervisorError> {
     if let Some(image) = &volume.rbd {
         return image.guest_blockdev(&node_name(&volume.id), vm_dir);
     }

@@ -2,6 +2,7 @@
 //! patterns, and fields that the client's structs do not have.
 
 use hearth_api::NAME_PATTERN;
+use plasmavmc_client::container::Container;
 use plasmavmc_client::groups::{GroupConfig, GroupDetails};
 use plasmavmc_client::hardware::{MAX_CDROM_DRIVES, MAX_DATA_DISKS};
 use plasmavmc_client::images::ImageDetails;
@@ -21,7 +22,19 @@ const MIB: u64 = 1 << 20;
 
 /// Fields that the server handles but the client's structs lack, as `(schema, field, JSON type,
 /// description)`.
-const ADDED_FIELDS: [(&str, &str, &str, &str); 6] = [
+const ADDED_FIELDS: [(&str, &str, &str, &str); 8] = [
+    (
+        "VmCreate",
+        "kernel",
+        "string",
+        "Name of the kernel image for `microvm` and `firecracker`. Default: the image's, else `microvm-kernel` for a container, else the node's kernel.",
+    ),
+    (
+        "VmCreate",
+        "ttl_s",
+        "integer",
+        "Time to live: the seconds after which the VM is deleted, at most 366 days.",
+    ),
     (
         "Volume",
         "deletion_protection",
@@ -117,6 +130,7 @@ fn add_vm_details(schemas: &mut Value) {
     // Add the schemas that those fields refer to.
     let mut referenced = Vec::new();
     VmDetails::schemas(&mut referenced);
+    referenced.push(("Container".to_owned(), Container::schema()));
     for (name, schema) in referenced {
         if schemas.get(&name).is_none() {
             schemas[name] = json!(schema);
@@ -126,6 +140,10 @@ fn add_vm_details(schemas: &mut Value) {
     let extra_fields = own_properties(json!(VmDetails::schema()));
     schemas["VmCreate"]["properties"]["settings"] = extra_fields["settings"].clone();
     schemas["VmCreate"]["properties"]["description"] = extra_fields["description"].clone();
+    schemas["VmCreate"]["properties"]["container"] = json!({
+        "$ref": "#/components/schemas/Container",
+        "description": "How to run the image, if that is a container image. `disk_bytes` is then the size of its writable layer.",
+    });
     merge(&mut schemas["Vm"]["properties"], extra_fields);
 }
 

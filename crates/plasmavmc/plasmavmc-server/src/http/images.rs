@@ -8,7 +8,7 @@ use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::image_catalog::{CatalogImage, CatalogImageList, ImageDownload};
 use plasmavmc_client::images::{ImageDetails, ProjectImage, ProjectImageList};
-use plasmavmc_client::labels::{Labeled, LabelsUpdate};
+use plasmavmc_client::labels::{ImageUpdate, Labeled};
 use plasmavmc_client::types::{Image, ImageList};
 use plasmavmc_vms::App;
 use plasmavmc_vms::app::idempotency::IdempotencyKey;
@@ -88,7 +88,7 @@ pub(super) async fn import(
 #[utoipa::path(
     patch, path = "/v1/images/{name}", operation_id = "update_image", tag = "images",
     params(("name" = String, Path, description = "Name of the image"), KeyHeader),
-    request_body = LabelsUpdate,
+    request_body = ImageUpdate,
     responses((status = 200, body = Image))
 )]
 pub(super) async fn update_public(
@@ -96,7 +96,7 @@ pub(super) async fn update_public(
     State(app): State<App>,
     Path(name): Path<String>,
     key: IdempotencyKey,
-    Json(update): Json<LabelsUpdate>,
+    Json(update): Json<ImageUpdate>,
 ) -> Result<Json<Labeled<Image>>, ApiError> {
     update::update_public(&app, &ctx, &name, &update, &key)
         .await
@@ -226,7 +226,7 @@ pub(super) async fn download(
 #[utoipa::path(
     patch, path = "/v1/projects/{project}/images/{name}", operation_id = "update_project_image", tag = "images",
     params(("project" = String, Path, description = "Name of the project"), ("name" = String, Path, description = "Name of the image"), KeyHeader),
-    request_body = LabelsUpdate,
+    request_body = ImageUpdate,
     responses((status = 200, body = ProjectImage))
 )]
 pub(super) async fn update_in_project(
@@ -234,7 +234,7 @@ pub(super) async fn update_in_project(
     State(app): State<App>,
     Path((project, name)): Path<(String, String)>,
     key: IdempotencyKey,
-    Json(update): Json<LabelsUpdate>,
+    Json(update): Json<ImageUpdate>,
 ) -> Result<Json<Labeled<ProjectImage>>, ApiError> {
     update::update_in_project(&app, &ctx, &project, &name, &update, &key)
         .await

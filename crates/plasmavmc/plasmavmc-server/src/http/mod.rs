@@ -9,6 +9,7 @@ mod backups;
 mod cdroms;
 mod commands;
 mod console;
+mod containers;
 mod contents;
 mod deletion;
 mod devices;
@@ -90,6 +91,8 @@ fn routes() -> OpenApiRouter<Backups> {
         .routes(routes!(console::vnc))
         .routes(routes!(console::backup))
         .routes(routes!(guest::info))
+        .routes(routes!(containers::output))
+        .routes(routes!(containers::signal))
         .merge(
             OpenApiRouter::new()
                 .routes(routes!(guest::start_exec))

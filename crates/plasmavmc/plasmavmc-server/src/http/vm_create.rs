@@ -39,6 +39,9 @@ impl FromRequest<plasmavmc_backups::Backups> for VmCreateBody {
         let data_disks = fields.remove("data_disks");
         let nics = fields.remove("nics");
         let pool = parse("`pool`", &fields.remove("pool").unwrap_or_default())?;
+        let kernel = parse("`kernel`", &fields.remove("kernel").unwrap_or_default())?;
+        let container = parse("`container`", &fields.remove("container").unwrap_or_default())?;
+        let ttl_s = parse("`ttl_s`", &fields.remove("ttl_s").unwrap_or_default())?;
         let description: Option<String> =
             parse("`description`", &fields.remove("description").unwrap_or_default())?;
 
@@ -52,6 +55,9 @@ impl FromRequest<plasmavmc_backups::Backups> for VmCreateBody {
 
         // Add the fields that were taken out.
         config.pool = pool;
+        config.kernel = kernel;
+        config.container = container;
+        config.ttl_s = ttl_s;
         config.description = description.unwrap_or_default();
         if let Some(cdroms) = cdroms {
             config.cdroms = parse("`cdroms`", &cdroms)?;

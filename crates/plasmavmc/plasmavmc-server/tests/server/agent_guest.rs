@@ -28,7 +28,7 @@ pub(crate) fn respond(agent_state: &mut SimAgentState, call: GuestCall) -> Guest
             info.set_boot(guest_report::Boot::Started);
             reply.info = Some(info);
         }
-        Request::Pools(_) => {}
+        Request::Pools(_) | Request::Output(_) | Request::Signal(_) => {}
         // A command's input is saved as the file `/stdin/PID`. The number of files serves as the process id.
         // It rises with each start, so a test can detect a command that was started twice.
         Request::ExecStart(start) => {

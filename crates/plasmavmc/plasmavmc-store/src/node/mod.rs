@@ -14,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use chainfire_client::{KeyValue, Op, Txn};
 use hearth_types::Name;
+use plasmavmc_client::container;
 use plasmavmc_client::guard;
 use plasmavmc_core::{Alloc, Hypervisor, NodeView, PoolState, StorageClass};
 
@@ -88,6 +89,11 @@ impl NodeSnapshot {
         let info = &self.info.value;
         let mut features = BTreeSet::from([info.accelerator.clone()]);
         features.extend(info.features.iter().cloned());
+        // An older agent has a hypervisor only together with a kernel for it.
+        if !features.contains(container::KERNEL_FEATURE) {
+            let hypervisors = info.hypervisors.iter();
+            features.extend(hypervisors.map(|name| container::node_kernel_feature(name.as_str())));
+        }
         features.extend(info.storage_classes.iter().copied().map(volume_feature));
         if let Some(network) = &info.network {
             let ready_bridges = network.bridges.iter().filter(|bridge| bridge.error.is_none());

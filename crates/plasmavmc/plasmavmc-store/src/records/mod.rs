@@ -9,6 +9,7 @@ mod claim;
 mod device;
 mod disks;
 mod image;
+mod microvm;
 mod network;
 mod node;
 mod observed;
@@ -25,6 +26,7 @@ pub use self::claim::ClaimRecord;
 pub use self::device::{Device, DeviceClaim};
 pub use self::disks::{Disk, DiskMove, DiskState, DisksSeen, Rebuild};
 pub use self::image::{ImageRecord, ImageReference, ImageSourceRecord};
+pub use self::microvm::{ContainerRecord, MicroVm};
 pub use self::network::{
     NetworkNumberRecord, NetworkOptions, NetworkRecord, NetworksRecord, SecurityGroupRecord, VmBridge,
     VmNetwork,

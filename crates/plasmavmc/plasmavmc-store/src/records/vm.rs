@@ -17,6 +17,7 @@ use uuid::Uuid;
 use super::device::DeviceClaim;
 use super::disks::DiskState;
 use super::image::ImageReference;
+use super::microvm::MicroVm;
 use super::network::VmNetwork;
 use super::operation::OperationRef;
 use super::port::Nics;
@@ -142,6 +143,11 @@ pub struct VmRecord {
     /// The machine type that the guest last ran with. It is written when a node first reports it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pinned_machine_type: Option<String>,
+    #[serde(default, skip_serializing_if = "MicroVm::is_default")]
+    pub microvm: MicroVm,
+    /// When the VM is deleted. A key under [`crate::keys::EXPIRIES`] indexes this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expires_at_ms: Option<i64>,
 }
 
 /// A migration in progress.

@@ -15,8 +15,8 @@ use crate::db::codec::VERSION;
 use crate::keys::NO_PROJECT;
 use crate::node::devices;
 use crate::records::{
-    DiskState, ImageReference, Nics, Snapshots, UpdateState, VmNodeRequirements, VmPlacement, VmRecord,
-    VmVolume,
+    ContainerRecord, DiskState, ImageReference, MicroVm, Nics, Snapshots, UpdateState, VmNodeRequirements,
+    VmPlacement, VmRecord, VmVolume,
 };
 use crate::time::created_at_ms;
 
@@ -133,7 +133,24 @@ pub fn vm_record(assignment: &Assignment, node: &Name) -> Option<VmRecord> {
         },
         settings: spec.settings().ok()?,
         device_claims: devices::claims_of(spec, node),
+        microvm: microvm(spec)?,
+        // A node does not know the time to live.
+        expires_at_ms: None,
     })
+}
+
+fn microvm(spec: &VmSpec) -> Option<MicroVm> {
+    let mut microvm = MicroVm::default();
+    if let Some(kernel) = &spec.kernel {
+        microvm.kernel = Some(image_reference(kernel)?);
+    }
+    if let Some(image) = &spec.container_image {
+        microvm.container = Some(Box::new(ContainerRecord {
+            image: image_reference(image)?,
+            settings: serde_json::from_str(&spec.container_json).ok()?,
+        }));
+    }
+    Some(microvm)
 }
 
 /// Returns the generation of the last power request. An older server leaves that field at 0.

@@ -30,10 +30,12 @@ impl TrashRecord {
     /// Returns the images that a restore of the item needs.
     fn image_ids(&self) -> impl Iterator<Item = ImageId> {
         // A restore ends rescue mode, so the rescue image is left out.
-        let of_vm = self
-            .vm
-            .iter()
-            .flat_map(|vm| vm.image.iter().chain(vm.cdroms.values()));
+        let of_vm = self.vm.iter().flat_map(|vm| {
+            vm.image
+                .iter()
+                .chain(vm.cdroms.values())
+                .chain(vm.microvm.images())
+        });
         let unwritten_volumes = self.volumes.iter().filter(|record| !record.volume.provisioned);
         let of_volumes = unwritten_volumes.filter_map(|record| record.image.as_ref());
         of_vm

@@ -77,6 +77,12 @@ impl VmRecord {
         let mut config = VmConfig::from(request);
         config.settings = self.settings.clone();
         config.nics = self.nic_requests();
+        config.kernel = self.microvm.kernel.as_ref().map(ImageReference::display_name);
+        config.container = self
+            .microvm
+            .container
+            .as_ref()
+            .map(|container| container.settings.clone());
         // A local root volume is recreated as a plain root disk, since its pool may be gone.
         if config.volume_class.as_deref() == Some("local") {
             config.volume_class = None;

@@ -9,6 +9,7 @@ pub mod config;
 pub mod create;
 pub mod create_batch;
 mod disks;
+pub mod expiry;
 pub mod identity;
 mod idle;
 mod label_index;

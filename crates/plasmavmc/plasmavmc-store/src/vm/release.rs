@@ -49,6 +49,7 @@ impl Store {
             Op::delete(keys::address(record.network_number(), record.placement.address)),
             Op::delete(plasmavmc_client::names::key(&record.project, &record.name)),
         ];
+        writes.extend(record.expiry_key().map(Op::delete));
         if let Some(key) = &record.idempotency_key {
             writes.push(Op::delete(keys::idempotency(record.project_id, key)));
         }

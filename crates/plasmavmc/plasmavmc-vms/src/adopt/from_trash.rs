@@ -195,6 +195,7 @@ impl AdoptionPlan<'_> {
         vm.migration = None;
         vm.hold = None;
         vm.rescue = None;
+        vm.expires_at_ms = None;
         vm.updates.charged = None;
         vm.disks.trash_item = None;
         vm.disks.current_move = None;

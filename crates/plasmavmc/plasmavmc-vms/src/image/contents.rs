@@ -5,15 +5,17 @@
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{ImageId, Labels};
+use plasmavmc_client::container::ContainerImage;
 use plasmavmc_client::hardware::{DataDisk, Firmware, GuestOs, ImageDefaults, ImageKind};
 use plasmavmc_client::images::ImageName;
 use plasmavmc_client::settings::VmSettings;
 use plasmavmc_hub::images::{InspectedDisk, InspectedImage};
-use plasmavmc_image::{Kind, Requirements};
+use plasmavmc_image::{ContainerConfig, Kind, Requirements};
 use plasmavmc_store::Store;
 use plasmavmc_store::records::ImageRecord;
 
 use crate::error::invalid;
+use crate::vm::create::microvm::MAX_CONTAINER_BYTES;
 
 const MIB: u64 = 1 << 20;
 
@@ -57,18 +59,46 @@ pub(crate) fn defaults_of_vm(settings: &VmSettings) -> ImageDefaults {
     image_defaults
 }
 
+fn container_image(config: &ContainerConfig) -> Result<ContainerImage, ApiError> {
+    let mut image = ContainerImage::default();
+    image.entrypoint.clone_from(&config.entrypoint);
+    image.command.clone_from(&config.command);
+    let variables = config.env.iter().filter_map(|entry| entry.split_once('='));
+    image.env = variables
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect();
+    image.user.clone_from(&config.user);
+    image.working_dir.clone_from(&config.working_dir);
+    image.stop_signal.clone_from(&config.stop_signal);
+    image.reference.clone_from(&config.reference);
+    if serde_json::json!(image).to_string().len() > MAX_CONTAINER_BYTES {
+        let message = format!(
+            "the image's command and environment exceed {} KiB",
+            MAX_CONTAINER_BYTES >> 10
+        );
+        return Err(invalid(message).hint("build the image with that data in files"));
+    }
+    Ok(image)
+}
+
 /// Completes the record of a new image. Returns the records of its data disks, which are separate images.
 pub fn complete_record(
     record: &mut ImageRecord,
     inspected: &InspectedImage,
 ) -> Result<Vec<ImageRecord>, ApiError> {
-    record.kind = match inspected.kind {
-        Kind::Disk => ImageKind::Disk,
-        Kind::Iso => ImageKind::Iso,
-        Kind::HybridIso => ImageKind::HybridIso,
-    };
-
     let mut image_defaults = defaults_from_requirements(&inspected.requirements);
+    match &inspected.kind {
+        Kind::Disk => record.kind = ImageKind::Disk,
+        Kind::Iso => record.kind = ImageKind::Iso,
+        Kind::HybridIso => record.kind = ImageKind::HybridIso,
+        Kind::Container(config) => image_defaults.container = Some(container_image(config)?),
+        Kind::Kernel { boot_args } => image_defaults
+            .kernel_image
+            .get_or_insert_default()
+            .boot_args
+            .clone_from(boot_args),
+    }
+
     // `dotted_name` is the name as the user wrote it, if it has dots. `name` has hyphens in their place.
     let appliance_name = record
         .dotted_name

@@ -22,6 +22,7 @@ use super::project_image;
 use crate::app::idempotency::{IdempotencyKey, IdempotentRequest};
 use crate::jobs::{Job, new_job};
 use crate::lookup::find_vm;
+use crate::vm::container::check_not_container;
 use crate::{App, Scope};
 
 /// Queues a job that creates the image, and waits for its result.
@@ -53,6 +54,7 @@ pub async fn create(
 
     let vm = find_vm(&scope, &request.vm).await?.record.value;
     vm.check_has_data()?;
+    check_not_container(&vm, "become a disk image")?;
     let mut job = new_job(
         &scope.project,
         ctx.actor().name(),
@@ -110,6 +112,7 @@ pub async fn run(job: &Job, request: &ImageCreate, key: &str) -> Result<String, 
     let mut record = new_record(&name, project, &sha256, &inspected);
     record.labels = request.labels.clone();
     record.defaults = defaults_of_vm(&vm.settings);
+    record.defaults.kernel = vm.config().kernel;
     let image = register(job, &idempotent, &name, record, inspected, project_image).await?;
     Ok(result_message(&image))
 }

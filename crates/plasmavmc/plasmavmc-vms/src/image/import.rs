@@ -280,6 +280,9 @@ pub async fn register<T: Serialize + DeserializeOwned>(
     let files = app.images();
     let project = record.project;
     let data_disks = complete_record(&mut record, &inspected)?;
+    if record.defaults.special_kind().is_some() {
+        crate::vm::create::microvm::require_support(store).await?;
+    }
 
     // From here on the job cannot be cancelled, unless the commit is abandoned again.
     job.begin_commit().await?;
@@ -398,7 +401,10 @@ pub(crate) fn new_record(
 /// Returns whether `new` repeats the import that created `existing`. The uploads are compared too, because
 /// another version of `qemu-img` may convert the same upload to different bytes.
 fn is_same_import(existing: &ImageRecord, new: &ImageRecord) -> bool {
-    let same_file = existing.sha256 == new.sha256 && existing.format == new.format;
+    // Two container images may have the same files, and differ in what they run.
+    let same_file = existing.sha256 == new.sha256
+        && existing.format == new.format
+        && existing.defaults.container == new.defaults.container;
     let same_upload = new.source.is_some() && existing.source == new.source;
     // An import without labels leaves those that the image has.
     let same_labels = new.labels.is_empty() || existing.labels == new.labels;

@@ -35,6 +35,7 @@ pub(crate) fn placement_of(record: &VmRecord) -> Placement {
                     .flat_map(Port::features),
             )
             .chain(required_features(&record.settings))
+            .chain(record.microvm.required_feature(&record.hypervisor))
             .chain(requirements.features.iter().cloned())
             .collect(),
         image: record.image.as_ref().map(|image| image.sha256.clone()),

@@ -35,7 +35,7 @@ pub async fn creation(
     let nics = PortsDraft::from_config(app, &scope, request).await?;
     let mut placement = placement_request(&scope, request, &valid, root.image.as_ref(), &inputs)?;
     placement = root.extend_placement(placement);
-    let media = Media::from_request(app, &scope, request, &valid).await?;
+    let media = Media::from_request(app, &scope, request, &valid, &root.boot).await?;
     placement = media.extend_placement(placement);
     placement.features.extend(nics.features());
     let previous_devices = &[];

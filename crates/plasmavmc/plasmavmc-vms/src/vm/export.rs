@@ -114,6 +114,7 @@ impl VmExport {
     async fn open(job: &Job, ctx: &OpContext) -> Result<Self, ApiError> {
         let view = job.vm().await?;
         let record = &view.record.value;
+        super::container::check_not_container(record, "be exported")?;
         check_transferable(job.store(), record).await?;
         view.check_disks_present()?;
         // The permission to back up a VM covers only a boot volume that was created with the VM. The flag

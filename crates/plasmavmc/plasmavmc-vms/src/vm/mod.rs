@@ -3,8 +3,10 @@
 pub mod cdrom;
 pub mod clone;
 mod constraints;
+pub mod container;
 pub mod create;
 mod data_disks;
+pub mod expiry;
 pub mod explain;
 pub mod export;
 pub mod failover;

@@ -47,6 +47,7 @@ pub async fn plan(
 ) -> Result<PlannedChange, ApiError> {
     let view = subject.vm()?;
     check_request(request)?;
+    super::container::check_not_container(&view.record.value, "be rebuilt")?;
     let protection_guards = check_rebuildable(cx, view).await?;
 
     // Build the new record, and charge for it.

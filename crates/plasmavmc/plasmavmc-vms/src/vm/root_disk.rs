@@ -17,6 +17,7 @@ use plasmavmc_store::time::now_ms;
 use plasmavmc_store::volume::VolumeWrite;
 use plasmavmc_store::{Stored, WriteSet, unchanged};
 
+use super::create::microvm::Boot;
 use crate::Scope;
 use crate::error::{invalid, volume_error};
 use crate::image::usable::usable_disk;
@@ -37,6 +38,8 @@ pub struct RootDisk {
     /// A guard that fails the transaction if the image has changed since it was read.
     image_guard: WriteSet,
     kind: Kind,
+    /// What a VM without firmware boots.
+    pub boot: Boot,
 }
 
 #[derive(Debug)]
@@ -81,6 +84,16 @@ impl Kind {
 
 impl RootDisk {
     pub async fn from_request(scope: &Scope<'_>, request: &VmConfig) -> Result<Self, ApiError> {
+        let boot = Boot::from_request(scope, request).await?;
+        let mut root = Self::without_boot(scope, request).await?;
+        root.image_guard
+            .guards
+            .extend(boot.image_guards.guards.iter().cloned());
+        root.boot = boot;
+        Ok(root)
+    }
+
+    async fn without_boot(scope: &Scope<'_>, request: &VmConfig) -> Result<Self, ApiError> {
         if let Some(name) = &request.boot_volume {
             return Self::from_volume(scope, request, name).await;
         }
@@ -94,6 +107,7 @@ impl RootDisk {
             image_guard: WriteSet::from_guards(vec![unchanged(&image.value.key(), image.revision)]),
             image: Some(ImageReference::from(&image.value)),
             kind,
+            boot: Boot::default(),
         })
     }
 
@@ -113,6 +127,7 @@ impl RootDisk {
             min_size_bytes: 0,
             image_guard: WriteSet::default(),
             kind,
+            boot: Boot::default(),
         })
     }
 
@@ -133,6 +148,7 @@ impl RootDisk {
             image_guard: WriteSet::default(),
             image,
             kind: Kind::ExistingVolume(Box::new(volume)),
+            boot: Boot::default(),
         })
     }
 
@@ -147,6 +163,13 @@ impl RootDisk {
 
     /// Adds the root disk's requirements to the scheduler's placement request.
     pub fn extend_placement(&self, mut placement: Placement) -> Placement {
+        let microvm = &self.boot.microvm;
+        placement
+            .features
+            .extend(microvm.required_feature(&placement.hypervisor));
+        if let Some(image) = microvm.container_image() {
+            placement.image = Some(image.sha256.clone());
+        }
         if let Kind::NewVolume { pool: Some(pool), .. } = &self.kind {
             let size_bytes = round_up_to_mib(placement.resources.disk_bytes);
             placement.pools.insert(pool.clone(), size_bytes);
@@ -192,6 +215,13 @@ impl RootDisk {
     /// Attaches the root volume, if any, to the VM. Returns the guards and writes for the transaction that
     /// creates the VM.
     pub fn attach_to(&self, vm: &mut VmRecord, disk_bytes: u64) -> Result<WriteSet, ApiError> {
+        vm.microvm.clone_from(&self.boot.microvm);
+        if vm.microvm.container.is_some() && vm.ports().iter().any(|port| port.bridge().is_some()) {
+            return Err(
+                invalid("a container cannot use a bridged network, because it has no DHCP client")
+                    .hint("use the shared network or a private one, with a floating IP"),
+            );
+        }
         let node = vm.placement.node.as_str();
         match &self.kind {
             Kind::LocalFile => Ok(self.image_guard.clone()),

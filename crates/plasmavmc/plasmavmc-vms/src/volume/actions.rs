@@ -6,7 +6,7 @@
 
 use hearth_service::error::ApiError;
 use plasmavmc_core::admission::Activity;
-use plasmavmc_core::{OperationKind, StorageClass, VolumeGoal, VolumeRequestError};
+use plasmavmc_core::{Desired, Hypervisor, OperationKind, StorageClass, VolumeGoal, VolumeRequestError};
 use plasmavmc_store::WriteSet;
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use plasmavmc_store::vm::identity::serial;
@@ -199,6 +199,7 @@ async fn mark_deleted(cx: &Context<'_>, record: &mut VolumeRecord, purge: bool) 
 /// Begins to detach the volume in the VM's `generation`. Its attachment stays in the VM's record for now,
 /// marked as detaching.
 pub(crate) fn detach(record: &mut VolumeRecord, vm: &mut VmRecord, generation: u64) -> Result<(), ApiError> {
+    check_can_change_volumes(vm)?;
     record.volume = record.volume.detach().map_err(|error| volume_error(&error))?;
     for attachment in vm
         .volumes
@@ -214,6 +215,37 @@ pub(crate) fn detach(record: &mut VolumeRecord, vm: &mut VmRecord, generation: u
     vm.check_detachable(record.id)
 }
 
+/// Fails if a VM on `hypervisor` cannot have a volume of this class.
+pub(crate) async fn check_hypervisor_takes(
+    scope: &Scope<'_>,
+    hypervisor: &Hypervisor,
+    ha: bool,
+    class: StorageClass,
+) -> Result<(), ApiError> {
+    if *hypervisor == Hypervisor::KVM {
+        return Ok(());
+    }
+    if hypervisor.as_str() == "firecracker" && (ha || class == StorageClass::Rbd) {
+        return Err(precondition(
+            "under firecracker, a VM cannot have Ceph volumes, or volumes and high availability",
+        )
+        .hint("use the hypervisor `microvm`"));
+    }
+    crate::vm::create::microvm::require_support(scope.store).await
+}
+
+fn check_can_change_volumes(vm: &VmRecord) -> Result<(), ApiError> {
+    if vm.hypervisor == Hypervisor::KVM || vm.desired != Desired::Running {
+        return Ok(());
+    }
+    let message = format!(
+        "VM `{}` runs on {}, which cannot hot-plug volumes",
+        vm.name,
+        vm.hypervisor.as_str()
+    );
+    Err(precondition(message).hint(format!("stop it first with `hearth vm stop {}`", vm.name)))
+}
+
 /// Fails if the volume cannot be attached to this VM.
 pub async fn check_attachable(
     scope: &Scope<'_>,
@@ -226,15 +258,9 @@ pub async fn check_attachable(
     }
     let added_volumes = 1;
     draft::check_devices(vm, added_volumes)?;
-    if vm.hypervisor != plasmavmc_core::Hypervisor::KVM {
-        let message = format!(
-            "VM `{}` runs on {}, which does not support volumes",
-            vm.name,
-            vm.hypervisor.as_str()
-        );
-        return Err(precondition(message).hint("create the VM with the hypervisor `kvm`"));
-    }
     let class = record.volume.class;
+    check_hypervisor_takes(scope, &vm.hypervisor, vm.ha, class).await?;
+    check_can_change_volumes(vm)?;
     // A highly available VM could not take a local volume to another node, unless it has a replica.
     if vm.ha && vm.disks.replication.is_none() && class == StorageClass::Local {
         return Err(volume_error(&VolumeRequestError::PinsHaVm));

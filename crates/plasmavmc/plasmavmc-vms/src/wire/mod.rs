@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hearth_service::rest::Labeled;
 use hearth_types::{ImageId, Name, VmId};
+use plasmavmc_client::container::{Container, ContainerDetails};
 use plasmavmc_client::groups::GroupDetails;
 use plasmavmc_client::hardware::{Cdrom, VmDataDisk};
 use plasmavmc_client::host::VmPlatform;
@@ -75,6 +76,13 @@ pub fn vm(view: &VmView, domain: &str) -> VmDetails {
         details.crashed = Some(cause == Some(StateCause::Crashed));
     }
     details.pending = pending::changes(view);
+    details.kernel = record.microvm.kernel.as_ref().map(ImageReference::display_name);
+    details.expires_at = record.expires_at_ms.map(rfc3339);
+    if let Some(container) = &record.microvm.container {
+        details.vm.image = container.image.display_name();
+        details.vm.image_id = container.image.id;
+        details.container = Some(container_details(record, &container.settings));
+    }
 
     details.warnings.extend(record.ha_warning());
     let has_guest_data = !record.ssh_keys.is_empty() || !record.user_data.is_empty();
@@ -92,6 +100,19 @@ pub fn vm(view: &VmView, domain: &str) -> VmDetails {
             "a change could not be applied while the guest runs: {}",
             running.error
         ));
+    }
+    details
+}
+
+fn container_details(vm: &VmRecord, settings: &Container) -> ContainerDetails {
+    let mut details = ContainerDetails::default();
+    details.command.clone_from(&settings.command);
+    details.env_names = settings.env.keys().cloned().collect();
+    details.user = settings.user.clone().unwrap_or_default();
+    details.working_dir = settings.working_dir.clone().unwrap_or_default();
+    details.mounts.clone_from(&settings.mounts);
+    for (mount, volume) in details.mounts.iter_mut().zip(&vm.volumes) {
+        mount.volume = Some(volume.name.to_string());
     }
     details
 }

@@ -1,6 +1,5 @@
 //! `hearth vm exec`: runs a command in a guest and relays its output and exit status.
 
-use std::io::{IsTerminal, Write};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
@@ -13,8 +12,9 @@ use tokio::io::AsyncReadExt;
 
 use crate::cli::vm::guest::VmExec;
 use crate::commands::env::Env;
+use crate::commands::vm::relay::{Relay, exit_status, ignore_closed_pipe};
 use crate::failure::{ExitStatus, fail};
-use crate::output::{Format, escape_except};
+use crate::output::Format;
 
 /// How long one status request waits for the command to exit.
 const LONG_POLL_S: u32 = 10;
@@ -42,16 +42,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     let timeout = Duration::from_secs(args.timeout.into());
     let exec = wait_for_exit(client, project, &args.name, started.pid, timeout).await?;
     if env.out.format == Format::Table {
-        relay(
-            &exec.stdout_base64,
-            std::io::stdout().is_terminal(),
-            &mut std::io::stdout(),
-        )?;
-        relay(
-            &exec.stderr_base64,
-            std::io::stderr().is_terminal(),
-            &mut std::io::stderr(),
-        )?;
+        ignore_closed_pipe(Relay::new(std::io::stdout()).write_base64(&exec.stdout_base64))?;
+        ignore_closed_pipe(Relay::new(std::io::stderr()).write_base64(&exec.stderr_base64))?;
     } else {
         env.out.show(&exec, &[])?;
     }
@@ -67,7 +59,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
         let hint = "redirect it to a file in the guest and fetch that with `hearth vm cp`";
         return Err(fail(ErrorKind::ResourceExhausted, message, hint));
     }
-    match exit_status(&exec) {
+    match exit_status(exec.exit_code, exec.signal) {
         0 => Ok(()),
         status => Err(ExitStatus(status).into()),
     }
@@ -107,64 +99,6 @@ async fn wait_for_exit(
         if started_at.elapsed() > timeout {
             was_killed_for_timeout = true;
             client.kill_exec(project, name, pid).await?;
-        }
-    }
-}
-
-/// Writes a guest's output. For a terminal, control characters are escaped so that the guest cannot control
-/// the terminal. A file or a pipe gets the bytes unchanged.
-fn relay(base64: &str, is_terminal: bool, writer: &mut dyn Write) -> Result<()> {
-    let mut bytes = BASE64
-        .decode(base64)
-        .context("the command's output is not Base64")?;
-    if is_terminal {
-        let text = String::from_utf8_lossy(&bytes).replace("\r\n", "\n");
-        bytes = escape_except(&text, &['\n', '\t']).into_bytes();
-    }
-    match writer.write_all(&bytes).and_then(|()| writer.flush()) {
-        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
-        other => other.context("cannot write the command's output"),
-    }
-}
-
-/// Returns the exit status as a shell reports it, where a signal counts as 128 plus its number. Codes above
-/// 255, which Windows can return, become 255.
-fn exit_status(exec: &Exec) -> u8 {
-    let status = exec
-        .exit_code
-        .or(exec.signal.map(|signal| signal.saturating_add(128)));
-    status
-        .and_then(|status| u8::try_from(status).ok())
-        .unwrap_or(u8::MAX)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_failure_never_becomes_exit_status_zero() {
-        let table = [
-            (Some(0), None, 0),
-            (Some(3), None, 3),
-            (None, Some(9), 137),
-            (Some(256), None, 255),
-            (None, None, 255),
-        ];
-        for (exit_code, signal, expected) in table {
-            let mut exec = Exec::default();
-            exec.exit_code = exit_code;
-            exec.signal = signal;
-            assert_eq!(exit_status(&exec), expected);
-        }
-    }
-
-    #[test]
-    fn output_is_escaped_only_for_a_terminal() {
-        for (is_terminal, expected) in [(false, &b"a\x1b[2J\r\n"[..]), (true, b"a\\u{1b}[2J\n")] {
-            let mut written = Vec::new();
-            relay(&BASE64.encode(b"a\x1b[2J\r\n"), is_terminal, &mut written).unwrap();
-            assert_eq!(written, expected);
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The machine type, its PCIe root ports and its display.
 
 use super::builder::{Board, Launch};
+use crate::kvm::host::query::MICROVM_MACHINE;
 use crate::kvm::migration::MachineAbi;
 use crate::kvm::names::SCREEN;
 use crate::kvm::ports::ROOT_PORTS;
@@ -57,7 +58,7 @@ fn add_microvm(launch: &mut Launch<'_>, boot: &DirectBoot) -> Result<(), Hypervi
         // the guest's TSC runs at the host's frequency, so pass that frequency to the kernel.
         cmdline = format!("tsc_early_khz={} tsc=reliable {cmdline}", host_tsc_khz()?);
     }
-    launch.add(&["-machine", "microvm,acpi=on,pcie=on,rtc=on"]);
+    launch.add(&["-machine", MICROVM_MACHINE]);
     let kernel = launch.grant_file(&boot.kernel, Access::Read)?;
     launch.add(&["-kernel", &kernel, "-append", &cmdline]);
     if let Some(initrd) = &boot.initrd {

@@ -5,9 +5,11 @@ use std::path::Path;
 use serde_json::{Value, json};
 
 use super::builder::{BOOT_DISK_PORT, Board, Launch};
+use crate::files::utf8;
 use crate::kvm::names::{DISK, RESCUE_DISK, ROOT};
 use crate::kvm::ports::ROOT_PORTS;
 use crate::kvm::{buses, layers, volumes};
+use crate::microvm::EXCHANGE_FILE;
 use crate::{DiskSpec, HypervisorError};
 
 /// The first root port for volumes. Ports 0 to 3 hold the root disk, the seed disk, the NIC and the RNG.
@@ -49,6 +51,23 @@ pub(super) fn add_root(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     }
     launch.blockdev(&node);
     launch.device(device);
+    Ok(())
+}
+
+/// Adds a container's image and exchange disk, which the init expects right after the root disk.
+pub(super) fn add_container(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
+    let Some(container) = &launch.spec.microvm.container else {
+        return Ok(());
+    };
+    let exchange = launch.vm_dir.join(EXCHANGE_FILE);
+    for (name, path, is_read_only) in [("image", &container.image, true), ("exchange", &exchange, false)] {
+        // The host reads the exchange disk through its page cache, so the guest's flushes need not reach the disk.
+        launch.blockdev(&json!({
+            "driver": "raw", "node-name": name, "read-only": is_read_only, "cache": { "no-flush": true },
+            "file": { "driver": "file", "filename": utf8(path)? },
+        }));
+        launch.device(json!({ "driver": "virtio-blk-pci", "drive": name, "bus": "pcie.0" }));
+    }
     Ok(())
 }
 

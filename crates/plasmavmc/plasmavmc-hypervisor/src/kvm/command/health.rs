@@ -1,6 +1,6 @@
 //! The balloon, the watchdog and the panic device.
 
-use super::builder::Launch;
+use super::builder::{Board, Launch};
 
 pub(super) fn add(launch: &mut Launch<'_>) {
     let guest = launch.profile.guest.clone();
@@ -14,7 +14,12 @@ pub(super) fn add(launch: &mut Launch<'_>) {
         launch.add(&["-device", "i6300esb,id=watchdog0,bus=pcie.0,addr=0x1a"]);
     }
     if guest.pvpanic {
-        launch.add(&["-device", "pvpanic,id=pvpanic0"]);
+        let device = match launch.board {
+            Board::Q35(_) => "pvpanic,id=pvpanic0",
+            // This board's ACPI tables do not list the ISA device.
+            Board::Microvm(_) => "pvpanic-pci,id=pvpanic0,bus=pcie.0,addr=0x1b",
+        };
+        launch.add(&["-device", device]);
     }
     // Pause the guest on a watchdog timeout or panic, so that the agent can read the cause and apply the
     // restart policy.

@@ -56,6 +56,7 @@ impl<'a> Launch<'a> {
         resources::add(&mut launch);
         board::add(&mut launch)?;
         disks::add_root(&mut launch)?;
+        disks::add_container(&mut launch)?;
         seed::add(&mut launch)?;
         seed::add_ignition(&mut launch)?;
         hardware::add(&mut launch)?;
@@ -187,6 +188,7 @@ mod tests {
             hardware: Default::default(),
             uuid: None,
             root_serial: None,
+            microvm: Default::default(),
         }
     }
 

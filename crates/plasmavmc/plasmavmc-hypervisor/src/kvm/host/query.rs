@@ -17,6 +17,8 @@ use crate::{AcceleratorKind, HostInfo, HypervisorError};
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const Q35_PREFIX: &str = "pc-q35-";
 
+pub(crate) const MICROVM_MACHINE: &str = "microvm,acpi=on,pcie=on,rtc=on";
+
 const OPTIONAL_DEVICES: [&str; 3] = ["virtio-balloon-pci", "i6300esb", "pvpanic"];
 
 /// Why a query has no result.
@@ -58,6 +60,16 @@ pub(super) async fn host_vcpu(program: &str, arguments: Vec<String>) -> Result<u
     let (child, monitor) = spawn(qemu).map_err(QueryError::Failed)?;
     let result = query_address_bits(monitor).await;
     stop_qemu(child, result).await
+}
+
+/// Creates a machine of the type `microvm`, which some distributions leave out of their QEMU.
+pub(crate) async fn start_microvm(program: &str, accelerator: AcceleratorKind) -> Result<(), String> {
+    let mut qemu = Command::new(program);
+    qemu.args(["-machine", MICROVM_MACHINE, "-accel", accelerator.as_str(), "-S"]);
+    let (child, monitor) = spawn(qemu)?;
+    let result = Qmp::negotiate(monitor, QUERY_TIMEOUT).await.map(drop);
+    let result = stop_qemu(child, result).await;
+    result.map_err(|error| format!("QEMU cannot start the machine type `microvm`: {error}"))
 }
 
 async fn query_address_bits(stream: tokio::net::UnixStream) -> Result<u32, HypervisorError> {

@@ -14,6 +14,7 @@ use nix::sys::stat::{major, minor};
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 
 use crate::HypervisorError;
+use crate::kvm::host::features::CGROUP;
 use crate::kvm::layers::DISK_CACHES_MIB;
 use crate::kvm::settings::Settings;
 use crate::machine_user::stable_hash;
@@ -39,6 +40,12 @@ pub(crate) struct Cgroups<'a> {
 impl<'a> Cgroups<'a> {
     pub(crate) const fn new(settings: &'a Settings) -> Self {
         Self { settings }
+    }
+
+    /// Returns whether guests get cgroups, which are then ready for use.
+    pub(crate) fn try_enable(&self, vms_dir: &Path) -> bool {
+        let is_disabled = self.settings.disable.iter().any(|name| name == CGROUP);
+        !is_disabled && self.enable(vms_dir).is_ok()
     }
 
     /// Creates the parent cgroup and enables its controllers. The error explains why that is impossible.

@@ -100,6 +100,30 @@ impl Sandbox {
         })
     }
 
+    /// Prepares for a helper of a hypervisor that has a sandbox of its own. Returns the directory in which the
+    /// helper runs and creates its sockets.
+    pub(crate) fn for_helper(
+        vm_dir: &Path,
+        is_confined: bool,
+        cgroup: Option<Cgroup>,
+    ) -> Result<(Self, PathBuf), HypervisorError> {
+        let user = is_confined.then(|| machine_user_id(vm_dir));
+        let mut working_dir = vm_dir.to_owned();
+        if let Some(user) = user {
+            working_dir.push(SOCKETS_DIR);
+            remove_dir_tree(&working_dir)?;
+            create_users_dir(&working_dir, user).map_err(HypervisorError::io("make", &working_dir))?;
+        }
+        let sandbox = Self {
+            vm_dir: vm_dir.to_owned(),
+            user,
+            cgroup,
+            // A helper needs no `/dev/kvm`.
+            accelerator: AcceleratorKind::Tcg,
+        };
+        Ok((sandbox, working_dir))
+    }
+
     /// Returns a command that runs `program` detached from the agent, with its standard error in `log`. A
     /// confined program runs as the VM's user in the socket directory, and any other in the VM's directory.
     pub(crate) fn command(
@@ -145,11 +169,20 @@ impl Sandbox {
     }
 }
 
+/// Makes a command start in a session of its own, and in `cgroup`.
+pub(crate) fn detach(command: &mut Command, cgroup: Option<&Cgroup>) -> io::Result<()> {
+    PreExecHook::new(cgroup)?.install(command);
+    Ok(())
+}
+
+fn create_users_dir(dir: &Path, user: u32) -> io::Result<()> {
+    DirBuilder::new().mode(0o700).create(dir)?;
+    chown(dir, Some(user), Some(user))
+}
+
 /// Creates the socket directory of a confined VM, which the VM's user owns.
 fn create_sockets_dir(vm_dir: &Path, user: u32) -> io::Result<()> {
-    let sockets_dir = vm_dir.join(SOCKETS_DIR);
-    DirBuilder::new().mode(0o700).create(&sockets_dir)?;
-    chown(&sockets_dir, Some(user), Some(user))?;
+    create_users_dir(&vm_dir.join(SOCKETS_DIR), user)?;
     // An older release expects the sockets in the VM's directory. After a rollback, it follows these links.
     for name in SOCKET_NAMES {
         symlink(Path::new(SOCKETS_DIR).join(name), vm_dir.join(name))?;

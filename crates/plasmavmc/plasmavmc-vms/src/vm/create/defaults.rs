@@ -6,6 +6,7 @@ use plasmavmc_client::hardware::{DiskBus, Firmware, GuestOs, ImageDefaults, MAX_
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_core::Hypervisor;
 
+use super::microvm;
 use crate::lookup::find_volume;
 use crate::{App, image};
 
@@ -61,7 +62,13 @@ pub async fn with_defaults(
         image_defaults = image.value.defaults;
     }
 
+    let mut request = request;
+    microvm::apply_defaults(&mut request, &image_defaults)?;
     let request = apply_defaults(request, &image_defaults);
+    let mut mounts = request.container.iter().flat_map(|container| &container.mounts);
+    if mounts.any(|mount| mount.volume.is_some()) {
+        app.authorize_in_project(ctx, "vmc.volume.attach", project)?;
+    }
     if request.data_disks.is_some() {
         // Data disks are volumes that can be detached and outlive the VM, so they need the permission to
         // create volumes.
@@ -75,6 +82,9 @@ pub async fn with_defaults(
 fn boot_image(request: &VmConfig) -> Option<&str> {
     if !request.image.is_empty() {
         return Some(request.image.as_str());
+    }
+    if let Some(container) = &request.container {
+        return Some(container.image.as_str());
     }
     if request.boot_volume.is_some() {
         return None;

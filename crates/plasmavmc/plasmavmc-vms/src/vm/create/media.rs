@@ -1,4 +1,4 @@
-//! The CDs and data disks that a VM is created with.
+//! The CDs, data disks and existing volumes that a VM is created with.
 //!
 //! A *data disk* is a volume that is created and deleted with its VM. An *appliance* is an image that brings
 //! data disks along, as further images.
@@ -7,11 +7,12 @@ use std::collections::BTreeMap;
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Labels, Name};
+use plasmavmc_client::container::KERNEL_FEATURE;
 use plasmavmc_client::hardware::{DataDisk, MAX_DATA_DISKS};
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_core::{
     Alloc, Hypervisor, OverQuota, Placement, Resources, StorageClass, Usage, VmRequest, Volume,
-    check_volume_size,
+    VolumeRequestError, check_volume_size,
 };
 use plasmavmc_store::db::codec::VERSION;
 use plasmavmc_store::node::volume_feature;
@@ -21,10 +22,13 @@ use plasmavmc_store::time::now_ms;
 use plasmavmc_store::volume::VolumeWrite;
 use plasmavmc_store::{Stored, WriteSet, unchanged};
 
-use crate::error::{invalid, volume_error};
+use super::microvm::Boot;
+use crate::error::{invalid, precondition, volume_error};
 use crate::image::contents::data_disk_name;
 use crate::image::usable::{usable_image, usable_iso};
+use crate::lookup::find_volume;
 use crate::placement::pools;
+use crate::volume::actions::check_hypervisor_takes;
 use crate::volume::new_volume_id;
 use crate::{App, Scope};
 
@@ -38,6 +42,8 @@ const MIB: u64 = 1 << 20;
 pub struct Media {
     cdroms: BTreeMap<u8, ImageReference>,
     disks: Vec<Disk>,
+    /// The existing volumes that a container mounts.
+    volumes: Vec<Stored<VolumeRecord>>,
     /// The storage class and pool of all data disks. `None` is the default pool.
     class: StorageClass,
     pool: Option<String>,
@@ -127,6 +133,7 @@ impl Media {
         scope: &Scope<'_>,
         request: &VmConfig,
         validated: &VmRequest,
+        boot: &Boot,
     ) -> Result<Self, ApiError> {
         let class = match request.volume_class.as_deref() {
             Some(class) => class.parse().map_err(|error| volume_error(&error))?,
@@ -143,6 +150,7 @@ impl Media {
             pool,
             cdroms: BTreeMap::new(),
             disks: Vec::new(),
+            volumes: Vec::new(),
             class,
             image_guards: WriteSet::default(),
         };
@@ -163,10 +171,18 @@ impl Media {
         }
 
         let disks = request.data_disks.as_deref().unwrap_or_default();
-        if disks.len() > MAX_DATA_DISKS || (!disks.is_empty() && validated.hypervisor != Hypervisor::KVM) {
+        if disks.len() + boot.volumes.len() > MAX_DATA_DISKS {
             return Err(invalid(format!(
-                "a VM is created with at most {MAX_DATA_DISKS} data disks, and only on the hypervisor `kvm`"
+                "a VM is created with at most {MAX_DATA_DISKS} data disks and volumes"
             )));
+        }
+        if !disks.is_empty() {
+            check_hypervisor_takes(scope, &validated.hypervisor, request.ha, class).await?;
+        }
+        for name in &boot.volumes {
+            media
+                .add_volume(scope, name, &validated.hypervisor, request.ha)
+                .await?;
         }
         for (index, disk) in disks.iter().enumerate() {
             let name = data_disk_name(validated.name.as_str(), index);
@@ -181,6 +197,39 @@ impl Media {
             .guards
             .push(unchanged(&image.value.key(), image.revision));
         ImageReference::from(&image.value)
+    }
+
+    async fn add_volume(
+        &mut self,
+        scope: &Scope<'_>,
+        name: &str,
+        hypervisor: &Hypervisor,
+        ha: bool,
+    ) -> Result<(), ApiError> {
+        let stored = find_volume(scope, name).await?;
+        let volume = &stored.value.volume;
+        check_hypervisor_takes(scope, hypervisor, ha, volume.class).await?;
+        if ha && volume.class == StorageClass::Local {
+            return Err(volume_error(&VolumeRequestError::PinsHaVm));
+        }
+        if let (Some(node), Some(other)) = (&volume.node, self.node_of_volumes())
+            && node != other
+        {
+            return Err(
+                precondition(format!("the volumes are on two nodes, {other} and {node}")).hint(format!(
+                    "move one with `hearth volume move {name} --node {other}`"
+                )),
+            );
+        }
+        self.volumes.push(stored);
+        Ok(())
+    }
+
+    /// Returns the node to which a local volume ties the VM.
+    fn node_of_volumes(&self) -> Option<&String> {
+        self.volumes
+            .iter()
+            .find_map(|stored| stored.value.volume.node.as_ref())
     }
 
     async fn add_disk(&mut self, scope: &Scope<'_>, name: &str, disk: &DataDisk) -> Result<(), ApiError> {
@@ -218,6 +267,12 @@ impl Media {
 
     /// Adds the data disks' requirements to the scheduler's placement request.
     pub fn extend_placement(&self, mut placement: Placement) -> Placement {
+        let classes = self.volumes.iter().map(|stored| stored.value.volume.class);
+        placement.features.extend(classes.map(volume_feature));
+        placement.node = placement.node.or_else(|| self.node_of_volumes().cloned());
+        if !self.disks.is_empty() && placement.hypervisor != Hypervisor::KVM {
+            placement.features.insert(KERNEL_FEATURE.to_owned());
+        }
         for disk in &self.disks {
             placement.features.insert(volume_feature(self.class));
             if self.class == StorageClass::Local {
@@ -237,6 +292,17 @@ impl Media {
     ) -> Result<Option<WriteSet>, ApiError> {
         vm.cdroms.clone_from(&self.cdroms);
         let mut write_set = self.image_guards.clone();
+        for stored in &self.volumes {
+            let mut record = stored.value.clone();
+            let attached = record.volume.attach(vm.id, vm.placement.node.as_str());
+            record.volume = attached.map_err(|error| volume_error(&error))?;
+            vm.volumes.push(record.new_attachment(vm.generation));
+            let volume_write = VolumeWrite {
+                before: Some(stored),
+                after: &record,
+            };
+            write_set = write_set.and(volume_write.write_set()?);
+        }
         for disk in &self.disks {
             let record = disk.record(vm, self.class, self.pool.clone());
             let is_in_default_pool = self.class == StorageClass::Local && self.pool.is_none();

@@ -9,6 +9,7 @@
 pub mod batch;
 pub mod defaults;
 pub mod media;
+pub mod microvm;
 pub(crate) mod record;
 pub(crate) mod scheduling;
 
@@ -209,7 +210,10 @@ impl PendingCreation<'_> {
             operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
         let operation_writes = create_operation_writes(&new_operation).ok()?;
         Some(PreparedVm {
-            write_set: operation_writes.and(root_writes).and(nic_writes),
+            write_set: operation_writes
+                .and(root_writes)
+                .and(nic_writes)
+                .and(vm.expiry_writes()),
             audit: audit_record(),
             request: self.idempotent.keyed(),
             vm,
@@ -229,6 +233,10 @@ impl PendingCreation<'_> {
             && request.settings.devices.is_empty()
             && request.data_disks.as_deref().unwrap_or_default().is_empty()
             && request.nics.is_empty()
+            && request
+                .container
+                .as_ref()
+                .is_none_or(|container| container.mounts.is_empty())
     }
 
     /// Creates the VM in a transaction of its own, retrying when a concurrent change causes a conflict.
@@ -268,7 +276,7 @@ impl PendingCreation<'_> {
         // If the root disk is a volume, it is charged separately and not counted in `resources`.
         let resources = root.resources(self.valid.resources);
         root.validate(scope, self.valid).await?;
-        let media = Media::from_request(app, scope, self.request, self.valid).await?;
+        let media = Media::from_request(app, scope, self.request, self.valid, &root.boot).await?;
         let used = self.admit_quota(&inputs, root, &media)?;
         let nics = self.draft_nics().await?;
 
@@ -316,7 +324,8 @@ impl PendingCreation<'_> {
             .and(root_writes)
             .and(media_writes)
             .and(nic_writes)
-            .and(device_writes);
+            .and(device_writes)
+            .and(view.record.value.expiry_writes());
         write_set.writes.extend(PendingRecord::writes(&audit_record()));
         let write_set = write_set.and(hook_writes);
         let creation = VmCreation {

@@ -89,5 +89,7 @@ pub(crate) fn new_record(
         hold: None,
         disks: DiskState::new(),
         settings: request.settings.clone(),
+        microvm: Default::default(),
+        expires_at_ms: request.ttl_s.map(|ttl_s| now_ms() + i64::from(ttl_s) * 1000),
     }
 }

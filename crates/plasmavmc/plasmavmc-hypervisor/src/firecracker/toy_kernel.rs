@@ -1,9 +1,10 @@
-//! A toy kernel of a few instructions for the real Firecracker. It prints [`BOOT_MARKER`] on the first serial port,
+//! A kernel of a few instructions, with which a node tries Firecracker. It prints [`BOOT_MARKER`] on the first serial port,
 //! then prints [`TICK_MARKER`] in a loop, and resets the machine when the keyboard controller has input
 //! (Ctrl+Alt+Del).
 
-pub(crate) const BOOT_MARKER: &str = "toy kernel is up";
-pub(crate) const TICK_MARKER: &str = "toy tick";
+/// Printed once.
+pub const BOOT_MARKER: &str = "toy kernel is up";
+pub const TICK_MARKER: &str = "toy tick";
 /// Firecracker does not load a kernel below 1 MiB.
 const LOAD_ADDRESS: u64 = 0x10_0000;
 /// Number of keyboard controller polls between two ticks. Each poll causes a VM exit, which takes about 2 µs,
@@ -19,7 +20,7 @@ fn emit_serial_write(code: &mut Vec<u8>, text_address: u64, length: usize) {
     code.extend([0x48, 0xbe]); // mov rsi, text_address
     code.extend(text_address.to_le_bytes());
     code.push(0xb9); // mov ecx, length
-    code.extend(u32::try_from(length).unwrap().to_le_bytes());
+    code.extend((length as u32).to_le_bytes());
     code.extend([0x66, 0xba, 0xf8, 0x03]); // mov dx, 0x3f8 (COM1)
     code.push(0xac); // next_byte: lodsb
     code.push(0xee); // out dx, al
@@ -27,7 +28,8 @@ fn emit_serial_write(code: &mut Vec<u8>, text_address: u64, length: usize) {
 }
 
 /// Returns the kernel as an ELF executable: the code, followed by the two strings.
-pub(crate) fn kernel() -> Vec<u8> {
+#[must_use]
+pub fn kernel() -> Vec<u8> {
     let boot_line = format!("{BOOT_MARKER}\r\n");
     let tick_line = format!("{TICK_MARKER}\r\n");
     let boot_line_address = LOAD_ADDRESS + CODE_BYTES as u64;
@@ -50,10 +52,10 @@ pub(crate) fn kernel() -> Vec<u8> {
     emit_serial_write(&mut code, tick_line_address, tick_line.len());
     let loop_displacement = loop_start as i64 - (code.len() as i64 + 5);
     code.push(0xe9); // jmp loop_start
-    code.extend(i32::try_from(loop_displacement).unwrap().to_le_bytes());
+    code.extend((loop_displacement as i32).to_le_bytes());
 
     // The reset code starts here, so the last byte of `jnz reset` can now be filled in.
-    code[reset_jump_end - 1] = u8::try_from(code.len() - reset_jump_end).unwrap();
+    code[reset_jump_end - 1] = (code.len() - reset_jump_end) as u8;
     code.extend([0xb0, 0xfe]); // reset: mov al, 0xfe (the controller's reset command)
     code.extend([0xe6, 0x64]); // out 0x64, al
     code.push(0xf4); // halt: hlt
