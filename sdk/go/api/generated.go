@@ -319,12 +319,12 @@ func (c *Client) DeleteImage(ctx context.Context, name string, query ...Param) e
 }
 
 // UpdateProjectImage calls PATCH /v1/projects/{project}/images/{name}.
-func (c *Client) UpdateProjectImage(ctx context.Context, project string, name string, body LabelsUpdate) (*ProjectImage, error) {
+func (c *Client) UpdateProjectImage(ctx context.Context, project string, name string, body ImageUpdate) (*ProjectImage, error) {
 	return call[ProjectImage](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "projects", project, "images", name}, body: body})
 }
 
 // UpdateImage calls PATCH /v1/images/{name}.
-func (c *Client) UpdateImage(ctx context.Context, name string, body LabelsUpdate) (*Image, error) {
+func (c *Client) UpdateImage(ctx context.Context, name string, body ImageUpdate) (*Image, error) {
 	return call[Image](ctx, c, request{service: "plasmavmc", method: "PATCH", path: []string{"v1", "images", name}, body: body})
 }
 
@@ -411,6 +411,16 @@ func (c *Client) InsertCdrom(ctx context.Context, project string, vm string, dri
 // EjectCdrom calls DELETE /v1/projects/{project}/vms/{vm}/cdroms/{drive}.
 func (c *Client) EjectCdrom(ctx context.Context, project string, vm string, drive string) (*Vm, error) {
 	return call[Vm](ctx, c, request{service: "plasmavmc", method: "DELETE", path: []string{"v1", "projects", project, "vms", vm, "cdroms", drive}, hasDryRun: true})
+}
+
+// GetContainerOutput calls GET /v1/projects/{project}/vms/{vm}/output. It takes [WithOffset] and [WithWaitS].
+func (c *Client) GetContainerOutput(ctx context.Context, project string, vm string, query ...Param) (*Output, error) {
+	return call[Output](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "vms", vm, "output"}, query: query})
+}
+
+// SignalContainer calls POST /v1/projects/{project}/vms/{vm}/signal.
+func (c *Client) SignalContainer(ctx context.Context, project string, vm string, body SignalRequest) error {
+	return c.do(ctx, request{service: "plasmavmc", method: "POST", path: []string{"v1", "projects", project, "vms", vm, "signal"}, body: body}, nil)
 }
 
 // AddNIC calls POST /v1/projects/{project}/vms/{vm}/nics.
@@ -835,6 +845,34 @@ type CdromInsert struct {
 	Image string `json:"image"`
 }
 
+type Container struct {
+	Entrypoint []string          `json:"entrypoint,omitzero"`
+	Command    []string          `json:"command,omitzero"`
+	Env        map[string]string `json:"env,omitzero"`
+	User       *string           `json:"user,omitzero"`
+	WorkingDir *string           `json:"working_dir,omitzero"`
+	StopSignal *string           `json:"stop_signal,omitzero"`
+	Mounts     []Mount           `json:"mounts,omitzero"`
+}
+
+type ContainerDetails struct {
+	Command    []string `json:"command,omitzero"`
+	EnvNames   []string `json:"env_names,omitzero"`
+	User       *string  `json:"user,omitzero"`
+	WorkingDir *string  `json:"working_dir,omitzero"`
+	Mounts     []Mount  `json:"mounts,omitzero"`
+}
+
+type ContainerImage struct {
+	Entrypoint []string          `json:"entrypoint,omitzero"`
+	Command    []string          `json:"command,omitzero"`
+	Env        map[string]string `json:"env,omitzero"`
+	User       *string           `json:"user,omitzero"`
+	WorkingDir *string           `json:"working_dir,omitzero"`
+	StopSignal *string           `json:"stop_signal,omitzero"`
+	Reference  *string           `json:"reference,omitzero"`
+}
+
 type DataDisk struct {
 	Image     *string `json:"image,omitzero"`
 	SizeBytes *int64  `json:"size_bytes,omitzero"`
@@ -930,6 +968,12 @@ type Image struct {
 	Name string `json:"name"`
 }
 
+type ImageDefaults struct {
+	Kernel      *string         `json:"kernel,omitzero"`
+	Container   *ContainerImage `json:"container,omitzero"`
+	KernelImage *KernelImage    `json:"kernel_image,omitzero"`
+}
+
 type ImageDownload struct {
 	Name     string  `json:"name"`
 	Catalog  *string `json:"catalog,omitzero"`
@@ -940,6 +984,11 @@ type ImageDownload struct {
 
 type ImageSource struct {
 	SHA256 string `json:"sha256"`
+}
+
+type ImageUpdate struct {
+	Labels map[string]*string `json:"labels,omitzero"`
+	Kernel *string            `json:"kernel,omitzero"`
 }
 
 type IpPool struct {
@@ -971,6 +1020,10 @@ type IpPoolUpdate struct {
 	Default     *bool    `json:"default,omitzero"`
 	Interface   *string  `json:"interface,omitzero"`
 	Ports       []string `json:"ports,omitzero"`
+}
+
+type KernelImage struct {
+	BootArgs *string `json:"boot_args,omitzero"`
 }
 
 type LabelsUpdate struct {
@@ -1026,6 +1079,12 @@ type LoadBalancerUpdate struct {
 type MappedDevice struct {
 	Node      string   `json:"node"`
 	Addresses []string `json:"addresses"`
+}
+
+type Mount struct {
+	Volume   *string `json:"volume,omitzero"`
+	Path     string  `json:"path"`
+	ReadOnly *bool   `json:"read_only,omitzero"`
 }
 
 type Network struct {
@@ -1116,6 +1175,20 @@ type Operation struct {
 	Error *string `json:"error,omitzero"`
 }
 
+type Output struct {
+	Chunks     []OutputChunk `json:"chunks"`
+	NextOffset int64         `json:"next_offset"`
+	EndOffset  int64         `json:"end_offset"`
+	HasGap     bool          `json:"has_gap"`
+	ExitCode   *int64        `json:"exit_code,omitzero"`
+	Signal     *int64        `json:"signal,omitzero"`
+}
+
+type OutputChunk struct {
+	IsStderr   bool   `json:"is_stderr"`
+	DataBase64 string `json:"data_base64"`
+}
+
 type PendingChange struct {
 	Field string `json:"field"`
 }
@@ -1150,6 +1223,7 @@ type ProjectImage struct {
 	VirtualSizeBytes int64             `json:"virtual_size_bytes"`
 	Warnings         []string          `json:"warnings,omitzero"`
 	Labels           map[string]string `json:"labels,omitzero"`
+	Defaults         *ImageDefaults    `json:"defaults,omitzero"`
 }
 
 type ProjectImageList struct {
@@ -1205,6 +1279,10 @@ type SecurityRulesChange struct {
 	Remove []SecurityRule `json:"remove,omitzero"`
 }
 
+type SignalRequest struct {
+	Signal string `json:"signal"`
+}
+
 type Vm struct {
 	ID             string            `json:"id"`
 	Name           string            `json:"name"`
@@ -1241,6 +1319,9 @@ type Vm struct {
 	Paused         *bool             `json:"paused,omitzero"`
 	Volumes        []string          `json:"volumes,omitzero"`
 	FloatingIps    []VmFloatingIp    `json:"floating_ips,omitzero"`
+	Kernel         *string           `json:"kernel,omitzero"`
+	ExpiresAt      *string           `json:"expires_at,omitzero"`
+	Container      *ContainerDetails `json:"container,omitzero"`
 }
 
 type VmClone struct {
@@ -1275,6 +1356,9 @@ type VmCreate struct {
 	Nics           []NicCreate       `json:"nics,omitzero"`
 	DataDisks      []DataDisk        `json:"data_disks,omitzero"`
 	Description    *string           `json:"description,omitzero"`
+	Kernel         *string           `json:"kernel,omitzero"`
+	TTLS           *int64            `json:"ttl_s,omitzero"`
+	Container      *Container        `json:"container,omitzero"`
 }
 
 type VmDataDisk struct {
@@ -1618,6 +1702,9 @@ func WithForce(value bool) Param { return Param{"force", value} }
 // WithLabelSelector sets the query parameter label_selector.
 func WithLabelSelector(value string) Param { return Param{"label_selector", value} }
 
+// WithOffset sets the query parameter offset.
+func WithOffset(value int64) Param { return Param{"offset", value} }
+
 // WithOn sets the query parameter on.
 func WithOn(value string) Param { return Param{"on", value} }
 
@@ -1626,6 +1713,9 @@ func WithPageToken(value string) Param { return Param{"page_token", value} }
 
 // WithSHA256 sets the query parameter sha256.
 func WithSHA256(value string) Param { return Param{"sha256", value} }
+
+// WithWaitS sets the query parameter wait_s.
+func WithWaitS(value int64) Param { return Param{"wait_s", value} }
 
 // WithWhenUnused sets the query parameter when_unused.
 func WithWhenUnused(value bool) Param { return Param{"when_unused", value} }
