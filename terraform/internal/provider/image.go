@@ -14,7 +14,7 @@ import (
 )
 
 var images = &kind[image, *image]{
-	name: "image", description: "A disk image or an ISO.",
+	name: "image", description: "A disk image, an ISO, a container image or a kernel image.",
 	lookup: []string{"project", "name"}, writeOnly: []string{"source_file", "source_url", "catalog", "mirror"},
 	attributes: attributes{
 		"project":     projectAttribute,
@@ -26,6 +26,7 @@ var images = &kind[image, *image]{
 		"sha256": checked(text(chosen, "SHA-256 of the source. It is verified if given.", equivalent(strings.ToLower), replaces),
 			stringvalidator.RegexMatches(regexp.MustCompile(`^[[:xdigit:]]{64}$`), "must be 64 hexadecimal digits")),
 		"labels":    labelsAttribute,
+		"kernel":    text(chosen, "Name or ID of the kernel image for its VMs under `microvm` and `firecracker`; empty for none.", equivalent(imageLabel)),
 		"public":    flag(false, "Let every project use it."),
 		"format":    computed("Format of the stored file.", stable),
 		"kind":      computed("`disk`, `iso` or `hybrid_iso`.", stable),
@@ -41,6 +42,7 @@ type image struct {
 	Catalog    *string `tfsdk:"catalog"`
 	Mirror     *string `tfsdk:"mirror"`
 	SHA256     *string `tfsdk:"sha256"`
+	Kernel     *string `tfsdk:"kernel"`
 	Public     bool    `tfsdk:"public"`
 	Format     *string `tfsdk:"format"`
 	Kind       *string `tfsdk:"kind"`
@@ -112,6 +114,7 @@ func (i *image) read(ctx context.Context, s *session) error {
 	}
 	i.ID, i.Name, i.Public, i.SHA256 = &found.ID, found.Name, found.Public, &found.SHA256
 	i.readLabels(found.Labels)
+	i.Kernel = value(found.Defaults).Kernel
 	if found.Source != nil {
 		i.SHA256 = &found.Source.SHA256
 	}
@@ -120,9 +123,10 @@ func (i *image) read(ctx context.Context, s *session) error {
 }
 
 func (i *image) update(ctx context.Context, s *session, old *image) (err error) {
-	if patch := (api.LabelsUpdate{Labels: i.labelPatch(old.labelled)}); patch.Labels != nil && old.Public {
+	patch := api.ImageUpdate{Labels: i.labelPatch(old.labelled), Kernel: changedFromZero(i.Kernel, old.Kernel)}
+	if isChanged := differs(patch, api.ImageUpdate{}); isChanged && old.Public {
 		_, err = s.UpdateImage(ctx, imageLabel(i.Name), patch)
-	} else if patch.Labels != nil {
+	} else if isChanged {
 		_, err = s.UpdateProjectImage(ctx, *i.Project, i.Name, patch)
 	}
 	if err != nil {

@@ -251,7 +251,8 @@ func (r *managed[M, P]) approximate(ctx context.Context, s *session, change plan
 			planned[name] = prior[name]
 		case slices.Contains([]string{"project", "name", "name_prefix"}, name) || r.schema().Attributes[name].IsRequired():
 			return nil, false
-		case name == "image" && change.isReplacement:
+		// A disk image and a container image cannot stand in for each other.
+		case name == "image" && change.isReplacement && isContainer(prior) != fields(change.config)["container"].IsNull():
 			planned[name] = tftypes.NewValue(tftypes.String, s.formerImage(ctx, prior))
 		default:
 			planned[name] = tftypes.NewValue(planned[name].Type(), nil)

@@ -39,8 +39,9 @@ var references = map[string]map[string]reference{
 	"vm": {
 		"image": toBootImage, "cdroms": {kind: "image"}, "clone": toVm, "boot_volume": toVolume,
 		"devices": {kind: "device_mapping"}, "placement_groups": {kind: "placement_group"},
-		"network": toNetwork, "security_groups": toSecurityGroup,
+		"network": toNetwork, "security_groups": toSecurityGroup, "kernel": {kind: "image"}, "volume": {kind: "volume"},
 	},
+	"image":               {"kernel": {kind: "image"}},
 	"vm_nic":              {"vm": toVm, "network": toNetwork, "security_groups": toSecurityGroup},
 	"vm_replication":      {"vm": toVm},
 	"volume":              {"image": {kind: "image"}, "source": toVolume},

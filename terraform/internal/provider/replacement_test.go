@@ -16,6 +16,9 @@ import (
 var replacingAttributes = map[string]string{
 	"vm.project":              "a resource cannot leave its project",
 	"vm.hypervisor":           "each hypervisor has its own disk format",
+	"vm.kernel":               "the API cannot change it",
+	"vm.container":            "the API cannot change it",
+	"vm.ttl":                  "the API cannot change it",
 	"vm.boot_volume":          "if the volume itself is replaced, the VM must release it first",
 	"volume.project":          "a resource cannot leave its project",
 	"volume.image":            "it is the volume's contents",

@@ -14,8 +14,9 @@ import (
 
 var vms = &kind[vm, *vm]{
 	name: "vm", description: "A virtual machine.", lookup: []string{"project", "name"},
-	writeOnly: []string{"ssh_keys", "user_data", "user_data_base64", "reboot_after_update", "wait_for", "clone", "clone_snapshot", "data_disks", "name_prefix", "source_id"},
-	holdsData: true, rebuilds: plansRebuild, complete: withGeneratedName,
+	writeOnly: []string{"ssh_keys", "user_data", "user_data_base64", "reboot_after_update", "wait_for", "clone", "clone_snapshot", "data_disks", "name_prefix", "source_id",
+		"ttl", "container"},
+	holdsData: true, rebuilds: plansRebuild, replacedBy: otherContainerImage, complete: withGeneratedName,
 	dependsOnOthers: []string{"network", "address", "mac", "security_groups", "placement_groups", "devices", "cdroms"},
 	derived: map[string][]string{
 		"image_id": bootSources, "source_id": bootSources, "disk_size": bootSources,
@@ -45,6 +46,9 @@ var vms = &kind[vm, *vm]{
 		"placement_groups": textSet(optional, "Placement groups."),
 		"node_selector":    textMap(optional, "Labels that its node must have."),
 		"hypervisor":       text(chosen, "Hypervisor. Default: `kvm`.", replaces),
+		"kernel":           text(chosen, "Name or ID of the kernel image, for `microvm` and `firecracker`. Default: the image's.", equivalent(imageLabel), replaces),
+		"container":        containerAttribute,
+		"ttl":              ttlAttribute,
 		"labels":           textMap(optional, "Labels."),
 		"ssh_keys":         textList(optional, "SSH public keys."),
 		"user_data":        secret("cloud-init user data."),
@@ -79,6 +83,8 @@ var vms = &kind[vm, *vm]{
 		"dns_name":            computed("DNS name, which resolves while it runs.", stable),
 		"node":                computed("The node that it is placed on."),
 		"state":               computed("Current state."),
+		"expires_at":          computed("When its time to live ends (RFC 3339).", stable),
+		"container_command":   textList(readOnly, "The entry point and arguments that it runs, if it is a container.", stable),
 		"pending_changes":     textList(readOnly, "Fields whose change takes effect at the next reboot."),
 	},
 }
@@ -114,6 +120,11 @@ type vm struct {
 	PlacementGroups   []string          `tfsdk:"placement_groups"`
 	NodeSelector      map[string]string `tfsdk:"node_selector"`
 	Hypervisor        *string           `tfsdk:"hypervisor"`
+	Kernel            *string           `tfsdk:"kernel"`
+	Container         *container        `tfsdk:"container"`
+	ContainerCommand  []string          `tfsdk:"container_command"`
+	TTL               *int64            `tfsdk:"ttl"`
+	ExpiresAt         *string           `tfsdk:"expires_at"`
 	SSHKeys           []string          `tfsdk:"ssh_keys"`
 	UserData          *string           `tfsdk:"user_data"`
 	UserDataBase64    *string           `tfsdk:"user_data_base64"`
@@ -210,6 +221,7 @@ func (v *vm) read(ctx context.Context, s *session) error {
 	v.Vcpus, v.Memory, v.DiskSize = &found.Vcpus, fromBytes(&found.MemoryBytes), fromBytes(&found.DiskBytes)
 	v.Network, v.SecurityGroups, v.PlacementGroups = found.Network, withoutDefault(found.SecurityGroups), nonEmpty(found.Groups)
 	v.Hypervisor, v.HA, v.RestartPolicy = found.Hypervisor, value(found.HA), ptr(cmp.Or(value(found.Restart), "on-failure"))
+	v.Kernel, v.ExpiresAt, v.ContainerCommand = found.Kernel, found.ExpiresAt, value(found.Container).Command
 	if v.Pool != nil {
 		v.Pool = ptr(cmp.Or(value(found.Pool), "default"))
 	}

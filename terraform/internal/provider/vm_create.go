@@ -10,7 +10,7 @@ import (
 )
 
 var cloneAttribute = conflicting(text(optional, "Name or ID of a VM to clone.", orID("source_id")),
-	"image", "boot_volume", "data_disks", "address", "mac", "placement_groups", "node_selector", "hypervisor")
+	"image", "boot_volume", "data_disks", "address", "mac", "placement_groups", "node_selector", "hypervisor", "kernel", "container", "ttl")
 
 func (v *vm) create(ctx context.Context, s *session) error {
 	project := s.project(&v.Project)
@@ -48,6 +48,7 @@ func (v *vm) createFromDisk(ctx context.Context, s *session) error {
 		Hypervisor: v.Hypervisor, HA: &v.HA, Restart: v.RestartPolicy, Start: &v.Running, Nics: nics,
 		Description: changedFromZero(v.Description, nil),
 		DataDisks:   convert(v.DataDisks, dataDiskOfSize),
+		Kernel:      v.Kernel, Container: v.Container.request(), TTLS: v.TTL,
 	})
 	if err != nil {
 		return err
@@ -106,5 +107,5 @@ func (v *vm) substitute(attribute string) bool {
 		v.Address, v.MAC = nil, nil
 		return true
 	}
-	return slices.Contains([]string{"node_selector", "description", "ssh_keys", "user_data", "user_data_base64"}, attribute)
+	return slices.Contains([]string{"node_selector", "description", "ttl", "ssh_keys", "user_data", "user_data_base64"}, attribute)
 }

@@ -39,7 +39,9 @@ func (s *session) saveHandover(ctx context.Context, project, name string) error 
 	saved := handover{floatingIPs: found.FloatingIps}
 	for _, volume := range found.Volumes {
 		isDataDisk := slices.ContainsFunc(found.DataDisks, func(disk api.VmDataDisk) bool { return disk.Volume == volume })
-		if !isDataDisk && volume != value(found.BootVolume) {
+		// The successor's own `mounts` say what it mounts.
+		isMounted := slices.ContainsFunc(value(found.Container).Mounts, func(m api.Mount) bool { return value(m.Volume) == volume })
+		if !isDataDisk && !isMounted && volume != value(found.BootVolume) {
 			saved.volumes = append(saved.volumes, volume)
 		}
 	}
