@@ -171,8 +171,10 @@ impl<'a> Scenario<'a> {
         self.hearth("volume create data --size 64MiB --wait").ok()?;
         self.run("app-1 --detach --name web -v data:/data").ok()?;
         wait::until_ok("the server runs", TIMEOUT_S, || {
-            self.hearth("vm logs web").ok()?.expect_text(&["serving"])?;
-            self.hearth("vm exec web -- true").ok().map(drop)
+            self.hearth("vm logs web")
+                .ok()?
+                .expect_text(&["serving"])
+                .map(drop)
         })?;
         let page = self
             .shell("", "wget -qO- http://web.default.hearth.internal:8080/")

@@ -1,4 +1,6 @@
 //! Runs Linux guests under the real Firecracker and its jailer, on the emulated node.
+//!
+//! Covers: plasmavmc-hypervisor::firecracker, plasmavmc-init
 
 use std::path::PathBuf;
 
@@ -15,7 +17,7 @@ const CPU_FEATURES: &str = "+xsave,+xsaveopt,phys-bits=40";
 
 #[test]
 fn jailed_firecracker_runs_containers() -> Result<()> {
-    if test_env::requires_full("Firecracker inside an emulated machine") {
+    if test_env::requires_full("KVM inside an emulated machine") {
         return Ok(());
     }
     let Some(program) = std::env::var_os("HEARTH_FIRECRACKER").map(PathBuf::from) else {
@@ -50,6 +52,8 @@ fn join(control: &Machine, node: &mut Node, program: &str) -> Result<()> {
         .ok()?;
     let token = create_join_token(control, "--name nested --roles compute")?;
     node.run(&format!("hearth join {} --token {token}", control.address))?;
+    // A node offers Firecracker only if it uses KVM, and this one has no image with which to probe that.
+    node.run("hearth config set agent.accelerator kvm")?;
     node.run(&format!(
         "hearth config set agent.hypervisors.firecracker.program {program} --restart"
     ))?;

@@ -154,6 +154,8 @@ pub(super) enum VmPart {
     Start,
     Throughput,
     Backup,
+    /// Needs room for 50 VMs of 256 MiB.
+    Containers,
     /// Needs a cluster with `plasmavmc.scrub_interval_s = 1`.
     Scrub,
 }

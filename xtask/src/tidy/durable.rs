@@ -7,6 +7,8 @@ use super::finding::Finding;
 use super::sources::{is_test_file, without_tests};
 
 const DURABLE_MODULE: &str = "crates/base/hearth-disk/src/durable.rs";
+/// The init runs inside a guest, where it syncs block devices and writes files anew at every boot.
+const GUEST_CRATE: &str = "crates/plasmavmc/plasmavmc-init/";
 /// Calls that sync or rename, which only the durable module may make.
 const RAW_CALLS: [&str; 7] = [
     "sync_all",
@@ -34,10 +36,14 @@ const UNSYNCED_WRITERS: &[&str] = &[
     // These write scratch files, or output that a command can regenerate.
     "hearth/src/cluster/tiny_image.rs",
     "hearth/src/commands/dns/import/mod.rs",
+    "hearth/src/commands/image/",
     "hearth/src/commands/metal/os_image.rs",
     "plasmavmc-agent/src/net/seed.rs",
     "plasmavmc-backups/src/probe.rs",
     "plasmavmc-hypervisor/src/firecracker/disk.rs",
+    "plasmavmc-hypervisor/src/firecracker/probe.rs",
+    "plasmavmc-hypervisor/src/microvm/kernel_cache.rs",
+    "plasmavmc-image/src/kernel.rs",
     // The installer unmounts the file systems that it has written to.
     "kindling-installer/src/",
 ];
@@ -47,7 +53,7 @@ const UNSYNCED_WRITERS: &[&str] = &[
 const UNSYNCED_CREATORS: &[&str] = &[
     "flashdns-nameserver/src/store/parse_cache.rs",
     "plasmavmc-hypervisor/src/firecracker/jail.rs",
-    "plasmavmc-hypervisor/src/firecracker/mod.rs",
+    "plasmavmc-hypervisor/src/firecracker/launch.rs",
     "plasmavmc-hypervisor/src/kvm/probe.rs",
     "plasmavmc-hypervisor/src/kvm/sandbox/",
 ];
@@ -57,7 +63,7 @@ pub(super) fn check(path: &str, source: &str) -> Vec<Finding> {
         && path.contains("/src/")
         && !is_test_file(Path::new(path))
         && !test_env::is_support_file(path);
-    if !is_product || path == DURABLE_MODULE {
+    if !is_product || path == DURABLE_MODULE || path.starts_with(GUEST_CRATE) {
         return vec![];
     }
     let may_write = UNSYNCED_WRITERS.iter().any(|writer| path.contains(writer));

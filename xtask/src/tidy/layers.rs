@@ -84,6 +84,7 @@ const CRATE_LAYERS: &[(&str, Layer, Owner)] = &[
     ("test-env", Layer::Framework, Owner::Shared),
     ("testkit", Layer::Framework, Owner::Shared),
     ("plasmavmc-image", Layer::Framework, Owner::PlasmaVmc),
+    ("plasmavmc-init", Layer::Framework, Owner::PlasmaVmc),
     ("plasmavmc-hypervisor", Layer::Framework, Owner::PlasmaVmc),
     // For development only: the hypervisor contract test suite and a fake hypervisor.
     ("plasmavmc-contract", Layer::Framework, Owner::PlasmaVmc),

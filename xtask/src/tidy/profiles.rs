@@ -1,4 +1,4 @@
-//! Checks the build profiles: only the four known ones exist, `release` optimises every crate, and `dist`
+//! Checks the build profiles: only the known ones exist, `release` optimises every crate, and `dist`
 //! optimises every crate fully.
 
 use std::collections::BTreeMap;
@@ -8,7 +8,8 @@ use toml::{Table, Value};
 
 use super::finding::Finding;
 
-const PROFILES: [&str; 4] = ["dev", "dist", "release", "test"];
+/// `guest` builds only `hearth-init`, which every other profile embeds.
+const PROFILES: [&str; 5] = ["dev", "dist", "guest", "release", "test"];
 const FULL_OPTIMISATION: i64 = 3;
 
 pub(super) fn check(workspace: &str) -> Result<Vec<Finding>> {

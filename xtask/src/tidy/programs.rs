@@ -13,13 +13,14 @@ const CALL_PREFIXES: [&str; 7] = [
     "run(job,\"",
     "constPROGRAM:&str=\"",
 ];
-/// The installer is exempt because it runs in its own image.
-const EXEMPT_DIR: &str = "/kindling-installer/";
+/// The installer and the containers' init are exempt because they run in their own images.
+const EXEMPT_DIRS: [&str; 2] = ["/kindling-installer/", "/plasmavmc-init/"];
 
 /// `list` is the text of `packaging/host-programs`, whose rows begin with a name and a semicolon.
 pub(super) fn check(path: &str, source: &str, list: &str) -> Vec<Finding> {
     let is_product = (path.starts_with("crates/") || path.starts_with("bin/")) && path.contains("/src/");
-    if !is_product || path.contains("tests") || test_env::is_support_file(path) || path.contains(EXEMPT_DIR) {
+    let is_exempt = EXEMPT_DIRS.iter().any(|directory| path.contains(directory));
+    if !is_product || path.contains("tests") || test_env::is_support_file(path) || is_exempt {
         return vec![];
     }
     let is_listed = |name: &str| {

@@ -321,7 +321,7 @@ async fn real_firecracker_satisfies_contract() {
     let settings = Settings {
         program: program.canonicalize().unwrap(),
         jailer: None,
-        kernel: Some(kernel),
+        kernel: Some(kernel.clone()),
         initrd: None,
         boot_args: "console=ttyS0 reboot=k panic=1".to_owned(),
     };
@@ -344,7 +344,13 @@ async fn real_firecracker_satisfies_contract() {
         console_exchange: None,
         tick_marker: Some(toy_kernel::TICK_MARKER),
         endings: &[],
-        disable_power_button: Box::new(|| {}),
+        disable_power_button: Box::new(move || {
+            // `test al, 1` becomes `test al, 0`, so the guest never sees a key.
+            let mut code = toy_kernel::kernel();
+            let test = code.windows(3).position(|bytes| bytes == [0xa8, 0x01, 0x75]);
+            code[test.unwrap() + 1] = 0;
+            std::fs::write(&kernel, code).unwrap();
+        }),
         crash: Box::new(move |pid| {
             assert_eq!(runs_as_other_user(pid), is_jailed);
             kill_process(pid);

@@ -222,6 +222,9 @@ fn api_error(node: &Name, vm: Option<&VmRecord>, failure: &GuestFailure) -> ApiE
         guest_failure::Kind::Rejected => error(ErrorKind::FailedPrecondition),
         guest_failure::Kind::NoChannel => error(ErrorKind::FailedPrecondition)
             .hint("a QEMU VM that an older version started gets one when it is stopped and started"),
+        guest_failure::Kind::NoAgent if vm.is_some_and(|vm| vm.microvm.container.is_some()) => {
+            error(ErrorKind::FailedPrecondition).hint(format!("`hearth vm start {name} --wait-for guest` waits until it runs"))
+        }
         guest_failure::Kind::NoAgent => error(ErrorKind::FailedPrecondition).hint(format!(
             "install qemu-guest-agent in the guest; `hearth vm start {name} --wait --wait-for guest` waits until it runs"
         )),

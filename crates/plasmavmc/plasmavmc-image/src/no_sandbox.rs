@@ -14,6 +14,6 @@ pub(crate) fn qemu_img(_: &Job<'_>, _: &Path, _: DiskFormat, _: &[&str]) -> Resu
     Err(io::Error::from(io::ErrorKind::Unsupported).into())
 }
 
-pub(crate) fn sqfstar(_: &Job<'_>, _: &Path, _: &[&str]) -> Result<PathBuf, ImportError> {
+pub(crate) fn sqfstar(_: &Job<'_>, _: &Path, _: &[&str], _: u32) -> Result<PathBuf, ImportError> {
     Err(io::Error::from(io::ErrorKind::Unsupported).into())
 }

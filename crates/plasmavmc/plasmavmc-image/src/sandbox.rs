@@ -44,7 +44,7 @@ pub(crate) fn qemu_img(
     format: DiskFormat,
     arguments: &[&str],
 ) -> Result<PathBuf, ImportError> {
-    let (path, failure) = convert(job, "qemu-img", image, arguments)?;
+    let (path, failure) = convert(job, "qemu-img", image, arguments, &[])?;
     let Some((status, stderr)) = failure else {
         return Ok(path);
     };
@@ -66,9 +66,22 @@ pub(crate) fn qemu_img(
     ))
 }
 
-/// Converts a tar archive to a new SquashFS file. `options` precede the output's name.
-pub(crate) fn sqfstar(job: &Job<'_>, archive: &Path, options: &[&str]) -> Result<PathBuf, ImportError> {
-    let (path, failure) = convert(job, "sqfstar", archive, &[options, &[OUTPUT]].concat())?;
+/// Converts a tar archive to a new SquashFS file. `options` precede the output's name. `now_s` stands in for the
+/// current time, so that the result is reproducible; later times of files are lowered to it.
+pub(crate) fn sqfstar(
+    job: &Job<'_>,
+    archive: &Path,
+    options: &[&str],
+    now_s: u32,
+) -> Result<PathBuf, ImportError> {
+    let environment = [("SOURCE_DATE_EPOCH", now_s.to_string())];
+    let (path, failure) = convert(
+        job,
+        "sqfstar",
+        archive,
+        &[options, &[OUTPUT]].concat(),
+        &environment,
+    )?;
     match failure {
         None => Ok(path),
         Some((status, stderr)) => Err(ImportError::unusable(
@@ -88,9 +101,10 @@ fn convert(
     program: &'static str,
     input: &Path,
     arguments: &[&str],
+    environment: &[(&str, String)],
 ) -> Result<(PathBuf, Option<(ExitStatus, String)>), ImportError> {
     let (path, output) = job.scratch_file()?;
-    let (status, stderr) = run(job, program, arguments, &File::open(input)?, &output)?;
+    let (status, stderr) = run(job, program, arguments, environment, &File::open(input)?, &output)?;
     if status.success() {
         return Ok((path, None));
     }
@@ -118,6 +132,7 @@ fn run(
     job: &Job<'_>,
     program: &'static str,
     arguments: &[&str],
+    environment: &[(&str, String)],
     input: &File,
     output: &File,
 ) -> Result<(ExitStatus, String), ImportError> {
@@ -141,6 +156,7 @@ fn run(
             .arg(program)
             .args(arguments)
             .env_clear()
+            .envs(environment.iter().cloned())
             // Otherwise each I/O thread reserves 64 MiB of the address space.
             .env("MALLOC_ARENA_MAX", "1")
             .current_dir("/")
@@ -282,6 +298,7 @@ mod tests {
             &job,
             "bash",
             &["-c", text, "bash", secret.to_str().unwrap()],
+            &[],
             &input,
             &output,
         )?;

@@ -41,7 +41,7 @@ fn layers_merge_by_the_rules_for_whiteouts_and_links() {
     let script = "
         mkdir -p a/gone a/opaque a/usr/lib a/replaced b/opaque b/lib
         touch a/gone/1 a/opaque/1 a/kept a/replaced/1 b/.wh.gone b/opaque/.wh..wh..opq b/opaque/2 b/lib/3 b/replaced
-        echo data >a/kept; ln a/kept a/twin; ln -s /usr/lib a/lib
+        echo data >a/kept; ln a/kept a/twin; ln -s /usr/lib a/lib; ln -s ../kept a/usr/up
         layer a .
         layer b .wh.gone opaque/2 opaque/.wh..wh..opq lib/3 replaced
         touch b/owned; tar -C b -rf b.tar --owner=a:3000000 --group=b:7 --mode=4750 owned
@@ -57,9 +57,18 @@ fn layers_merge_by_the_rules_for_whiteouts_and_links() {
         "drwxr-xr-x 0/0 /usr",
         "drwxr-xr-x 0/0 /usr/lib",
         "-rw-r--r-- 0/0 /usr/lib/3",
+        "lrwxrwxrwx 0/0 /usr/up -> ../kept",
     ];
     assert_eq!(import_and_list(&fixture, script), expected);
     fixture.sh("unsquashfs -q -d root image kept twin; [ root/kept -ef root/twin ]; grep -qx data root/twin");
+}
+
+#[test]
+fn the_result_does_not_depend_on_the_time_of_the_import() {
+    let fixture = Fixture::new();
+    import_and_list(&fixture, "touch -d @1000000000 a/file; layer a file; save a.tar");
+    // The first line is the root directory.
+    fixture.sh("TZ=UTC unsquashfs -lln image >list; grep -q '2001.*file' list; ! head -n 1 list | grep $(date -u +%Y-)");
 }
 
 #[test]
@@ -103,7 +112,7 @@ fn damaged_and_oversized_images_are_rejected() {
         ),
         (
             "truncate -s 40M a/file; layer a file; gzip -f a.tar; save a.tar.gz",
-            "32 MiB",
+            "the limit of this server",
         ),
     ] {
         fixture.assert_rejected(&format!("{SAVE}echo data >a/file; {script}"), expected);

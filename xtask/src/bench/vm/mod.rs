@@ -6,6 +6,7 @@
 mod backup;
 mod bare;
 mod cli;
+mod containers;
 mod scrub;
 mod start;
 mod throughput;
@@ -32,6 +33,7 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
     args.parts.iter().try_for_each(|part| match part {
         VmPart::Start => start::run(hearth, &bare, rounds),
         VmPart::Throughput => throughput::run(hearth, &bare, rounds, &args.gib),
+        VmPart::Containers => containers::run(hearth, &args.dir, rounds),
         VmPart::Scrub => scrub::run(hearth, rounds),
         VmPart::Backup => backup::run(hearth, &args.dir, rounds, &args.gib),
     })

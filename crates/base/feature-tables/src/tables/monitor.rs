@@ -67,4 +67,11 @@ pub(super) const TABLE: &[Feature] = &[
             "monitor-core::PoolFacts.has_failed",
         ],
     },
+    Feature {
+        id: "hypervisor-finding",
+        level: FeatureLevel::PREVIOUS,
+        summary: "the finding `hypervisor-unavailable`",
+        note: "",
+        stored: &["monitor-core::AgentFacts.unavailable_hypervisors"],
+    },
 ];

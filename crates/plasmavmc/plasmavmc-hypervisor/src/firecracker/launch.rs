@@ -12,10 +12,11 @@ use super::{NAME, Settings, api, console, plan, volumes};
 use crate::files::remove_file;
 use crate::guest_agent::VSOCK_SOCKET;
 use crate::intent::Intent;
+use crate::kvm::Settings as Limits;
 use crate::kvm::sandbox::{self, Cgroup, Cgroups};
 use crate::machine_dirs::{launch, wait_for_socket};
 use crate::microvm::{KernelCache, prepare_exchange};
-use crate::{HypervisorError, MachineSpec, kvm};
+use crate::{HypervisorError, MachineSpec};
 
 /// The file that receives Firecracker's stderr, which has the messages from before its log is open.
 const STDERR_FILE: &str = "firecracker.err";
@@ -25,7 +26,7 @@ const STDERR_FILE: &str = "firecracker.err";
 pub(super) struct Launcher {
     pub(super) settings: Settings,
     /// The node's settings for cgroups and disk limits, which apply to all hypervisors.
-    pub(super) limits: kvm::Settings,
+    pub(super) limits: Limits,
     pub(super) kernels: Arc<KernelCache>,
 }
 

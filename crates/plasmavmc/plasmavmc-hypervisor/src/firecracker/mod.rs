@@ -34,11 +34,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::boot::check_file;
 use crate::intent::Intent;
+use crate::kvm::Settings as Limits;
 use crate::machine_dirs::{MachineDirs, MachineLookup};
 use crate::microvm::{Availability, KernelCache, KernelFormat};
 use crate::{
     Accelerator, AcceleratorKind, AdoptOutcome, Capabilities, DirectBoot, Hypervisor, HypervisorError,
-    Inventory, Machine, MachineId, MachineSpec, RunState, host_boot_id, kvm, process,
+    Inventory, Machine, MachineId, MachineSpec, RunState, host_boot_id, process,
 };
 use launch::Launcher;
 use machine::FirecrackerMachine;
@@ -143,9 +144,9 @@ impl FirecrackerBackend {
                 DEVICE_ARGS,
                 node_kernel,
             )?,
-            limits: kvm::Settings {
+            limits: Limits {
                 disable: vec!["cgroup".to_owned()],
-                ..kvm::Settings::default()
+                ..Limits::default()
             },
             settings,
         };
@@ -163,7 +164,7 @@ impl FirecrackerBackend {
 
     /// Gives guests the cgroups and disk limits that QEMU's guests have. By default they have neither.
     #[must_use]
-    pub fn with_limits(mut self, limits: kvm::Settings) -> Self {
+    pub fn with_limits(mut self, limits: Limits) -> Self {
         Arc::make_mut(&mut self.launcher).limits = limits;
         self
     }

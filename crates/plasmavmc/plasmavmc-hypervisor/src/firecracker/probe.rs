@@ -1,6 +1,5 @@
 //! Finds out whether this host can run Firecracker, by starting machines in the way that VMs are started.
 
-use std::fs::File;
 use std::path::Path;
 use std::time::Duration;
 
@@ -27,8 +26,7 @@ pub(super) async fn run(backend: &FirecrackerBackend) -> Result<(), String> {
 async fn start_machines(backend: &FirecrackerBackend, dir: &Path) -> Result<(), HypervisorError> {
     let settings = &backend.launcher.settings;
     let toy = dir.join("kernel");
-    let written = std::fs::create_dir_all(dir).and_then(|()| File::create(&toy));
-    let written = written.and_then(|mut file| std::io::Write::write_all(&mut file, &toy_kernel::kernel()));
+    let written = std::fs::create_dir_all(dir).and_then(|()| std::fs::write(&toy, toy_kernel::kernel()));
     written.map_err(HypervisorError::io("write", &toy))?;
     let with_toy = Settings {
         kernel: Some(toy),

@@ -92,7 +92,7 @@ impl Flattener<'_> {
             (None, Contents::Directory) => header.set_entry_type(EntryType::Directory),
             (None, Contents::Symlink(target)) => {
                 header.set_entry_type(EntryType::Symlink);
-                pax.push(("linkpath".to_owned(), target.clone()));
+                self.write_symlink_target(target)?;
             }
             (None, Contents::Special { kind, major, minor }) => {
                 header.set_entry_type(*kind);
@@ -117,6 +117,16 @@ impl Flattener<'_> {
         self.output
             .append_pax_extensions(pax.iter().map(|(key, value)| (key.as_str(), value.as_slice())))?;
         Ok(self.output.append(&header, data)?)
+    }
+
+    /// Uses GNU's extension, because `sqfstar` 4.5 strips `/` and `../` from the start of a target in a pax header.
+    fn write_symlink_target(&mut self, target: &[u8]) -> io::Result<()> {
+        let data = [target, b"\0"].concat();
+        let mut header = Header::new_gnu();
+        header.set_entry_type(EntryType::GNULongLink);
+        header.set_size(data.len() as u64);
+        self.written_bytes += HEADER_BYTES + data.len() as u64;
+        self.output.append_data(&mut header, "link", data.as_slice())
     }
 
     /// Returns the path under which the inode was written before, if it was.

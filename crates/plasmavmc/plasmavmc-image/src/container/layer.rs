@@ -10,7 +10,7 @@ use std::path::Path;
 
 use tar::EntryType;
 
-use super::damaged;
+use super::digest::damaged;
 use crate::ImportError;
 
 const MAX_EXTENSION_BYTES: u64 = 1 << 20;

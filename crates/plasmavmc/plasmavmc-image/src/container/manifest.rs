@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use super::{ContainerConfig, check_digest, damaged, digest_of};
+use super::config::ContainerConfig;
+use super::digest::{check_digest, damaged, digest_of};
 use crate::ImportError;
 use crate::archive::Member;
 use crate::bytes::printable;

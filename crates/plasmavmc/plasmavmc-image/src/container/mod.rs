@@ -7,6 +7,8 @@
 //! The layers are merged in memory, and their files' data stays in the layer archives. Nothing is mounted, and no
 //! name from an image becomes a path on the server.
 
+mod config;
+mod digest;
 mod flatten;
 mod layer;
 mod manifest;
@@ -15,31 +17,14 @@ mod tree;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use sha2::{Digest, Sha256};
-
 use crate::archive::Member;
 use crate::detect::{Content, Packing, detect};
 use crate::job::Job;
 use crate::{ImportError, Kind, PreparedImage, sandbox, unpack};
+pub use config::ContainerConfig;
+use digest::check_digest;
 pub(crate) use manifest::is_image;
 use tree::Tree;
-
-/// What a container image says about running it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ContainerConfig {
-    pub entrypoint: Vec<String>,
-    pub command: Vec<String>,
-    pub env: Vec<String>,
-    pub user: String,
-    pub working_dir: String,
-    pub stop_signal: String,
-    /// The image's name in its registry, if the archive has it.
-    pub reference: String,
-}
-
-fn damaged(detail: impl ToString) -> ImportError {
-    ImportError::damaged("container image", detail)
-}
 
 /// `depth` counts the layers of packing around the members.
 pub(crate) fn prepare(job: &Job<'_>, members: &[Member], depth: usize) -> Result<PreparedImage, ImportError> {
@@ -62,13 +47,18 @@ pub(crate) fn prepare(job: &Job<'_>, members: &[Member], depth: usize) -> Result
         let _ = std::fs::remove_file(archive);
     }
     let root = &tree.root().inode;
-    // The fixed times make the result reproducible. LZ4 costs a guest the least time.
+    // LZ4 costs a guest the least time.
     let options = format!(
-        "-comp lz4 -force -quiet -no-progress -exit-on-error -mem 64M -processors 2 -mkfs-time 0 -root-time 0 \
+        "-comp lz4 -force -quiet -no-progress -exit-on-error -mem 64M -processors 2 -root-time 0 \
          -root-mode {:o} -root-uid {} -root-gid {}",
         root.mode, root.uid, root.gid
     );
-    let path = sandbox::sqfstar(job, &flattened, &options.split(' ').collect::<Vec<_>>())?;
+    let path = sandbox::sqfstar(
+        job,
+        &flattened,
+        &options.split(' ').collect::<Vec<_>>(),
+        tree.newest_mtime(),
+    )?;
     let mut prepared = PreparedImage::raw(path, Kind::Container(Box::new(image.config)), "container")?;
     job.check_disk_size(prepared.virtual_size_bytes)?;
     prepared.warnings = warnings;
@@ -83,27 +73,4 @@ fn decompress(job: &Job<'_>, layer: &Path, depth: usize) -> Result<PathBuf, Impo
         }
         _ => Ok(layer.to_owned()),
     }
-}
-
-fn digest_of(path: &Path) -> std::io::Result<String> {
-    let mut hash = Sha256::new();
-    std::io::copy(&mut File::open(path)?, &mut hash)?;
-    Ok(format!("sha256:{}", hex::encode(hash.finalize())))
-}
-
-fn check_digest(path: &Path, expected: &str, subject: &str) -> Result<(), ImportError> {
-    if !expected.starts_with("sha256:") {
-        let message = format!("{subject} has no SHA-256 digest");
-        return Err(ImportError::unusable(
-            message,
-            "build the image with SHA-256 digests",
-        ));
-    }
-    let actual = digest_of(path)?;
-    if actual != expected {
-        return Err(damaged(format!(
-            "{subject} has the digest {actual}, not {expected}"
-        )));
-    }
-    Ok(())
 }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use super::damaged;
+use super::digest::damaged;
 use super::layer::{Contents, Entry, Inode, Target};
 use crate::ImportError;
 
@@ -69,6 +69,7 @@ pub(super) struct Tree {
     root: Node,
     created_nodes: usize,
     metadata_bytes: usize,
+    newest_mtime: u32,
 }
 
 fn components(path: &[u8]) -> impl DoubleEndedIterator<Item = &[u8]> {
@@ -82,6 +83,7 @@ impl Tree {
             root: Node::implicit_directory(0),
             created_nodes: 0,
             metadata_bytes: 0,
+            newest_mtime: 0,
         }
     }
 
@@ -89,9 +91,14 @@ impl Tree {
         &self.root
     }
 
+    pub(super) const fn newest_mtime(&self) -> u32 {
+        self.newest_mtime
+    }
+
     pub(super) fn apply(&mut self, entry: Entry, layer: usize) -> Result<(), ImportError> {
         self.metadata_bytes += entry.path.len();
         if let Target::New(inode) = &entry.target {
+            self.newest_mtime = self.newest_mtime.max(inode.mtime);
             for (name, value) in &inode.xattrs {
                 self.metadata_bytes += name.len() + value.len() + XATTR_OVERHEAD_BYTES;
             }

@@ -121,7 +121,11 @@ impl Processes {
     fn change_user_before_exec(&self, command: &mut Command) {
         let uid = Uid::from_raw(self.account.uid);
         let gid = Gid::from_raw(self.account.gid);
-        let groups: Vec<Gid> = self.account.groups.iter().copied().map(Gid::from_raw).collect();
+        // With the primary group among them, a set-group-ID program cannot be used to leave that group.
+        let groups = [self.account.gid]
+            .into_iter()
+            .chain(self.account.groups.iter().copied());
+        let groups: Vec<Gid> = groups.map(Gid::from_raw).collect();
         let hook = move || {
             SigSet::empty().thread_set_mask()?;
             setsid()?;

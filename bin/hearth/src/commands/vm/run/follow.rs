@@ -111,7 +111,8 @@ impl Container<'_> {
         loop {
             let read = || self.client.container_output(self.project, &self.id, &query);
             let output = through_outage(read).await?;
-            let (exit_code, signal) = (output.exit_code, output.signal);
+            let exit_code = output.exit_code;
+            let signal = output.signal;
             let is_idle = output.next_offset == query.offset;
             query.offset = output.next_offset;
             if pieces.send(output).await.is_err() {

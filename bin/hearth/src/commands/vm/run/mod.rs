@@ -8,8 +8,9 @@ use anyhow::{Context as _, Result};
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::container::Container;
+use plasmavmc_client::guest::GuestAgentState;
 use plasmavmc_client::settings::{VmConfig, VmDetails};
-use plasmavmc_client::types::{RestartPolicy, VmCreate};
+use plasmavmc_client::types::{RestartPolicy, VmCreate, VmState};
 
 use super::show::{print_warnings, show};
 use crate::cli::labels::parse_labels;
@@ -19,7 +20,7 @@ use crate::commands::image;
 use crate::failure::{ExitStatus, fail, interrupted};
 use crate::output::{Progress, note};
 use crate::signals::{Termination, until_terminated};
-use crate::vm_wait::{DEFAULT_WAIT_TIMEOUT, wait_settled};
+use crate::vm_wait::{DEFAULT_WAIT_TIMEOUT, VM_POLL_INTERVAL};
 
 /// Removes the VM of a `hearth run` that was killed.
 const DEFAULT_TTL_S: u32 = 24 * 3600;
@@ -98,15 +99,31 @@ fn request(args: Run, image: String) -> Result<VmConfig> {
 async fn run_detached(env: &Env, client: &PlasmaClient, project: &Name, request: &VmConfig) -> Result<()> {
     let vm = client.create_vm_from(project, request).await?;
     print_warnings(&vm);
-    wait_settled(
-        client,
-        project,
-        &vm.name,
-        DEFAULT_WAIT_TIMEOUT,
-        &mut Progress::new(),
-    )
-    .await?;
-    show(env, &client.get_vm_details(project, &vm.name).await?)
+    let mut progress = Progress::new();
+    let started_at = Instant::now();
+    // The guest agent starts just after the command, and `vm exec` works from then on.
+    let vm = loop {
+        let vm = client.get_vm_details(project, &vm.name).await?;
+        let guest = super::guest::info::fetch(client, &vm).await;
+        let is_ready = guest.is_some_and(|guest| guest.agent == GuestAgentState::Connected);
+        let has_ended = vm.state == VmState::Failed || (vm.state == VmState::Stopped && vm.is_settled());
+        if is_ready || has_ended || started_at.elapsed() > DEFAULT_WAIT_TIMEOUT {
+            break vm;
+        }
+        progress.show(format!("{}: starting", vm.name));
+        tokio::time::sleep(VM_POLL_INTERVAL).await;
+    };
+    drop(progress);
+    show(env, &vm)?;
+    if matches!(vm.state, VmState::Running | VmState::Stopped) {
+        return Ok(());
+    }
+    let message = format!("the VM `{}` is {}", vm.name, vm.state);
+    let hint = format!(
+        "see `hearth vm logs {0}`, or delete it with `hearth vm delete {0}`",
+        vm.name
+    );
+    Err(fail(ErrorKind::FailedPrecondition, message, hint))
 }
 
 /// Returns the VM's ID in the form of a name. After the VM's deletion, its name may belong to another.
