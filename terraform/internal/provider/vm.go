@@ -264,6 +264,7 @@ func (v *vm) delete(ctx context.Context, s *session) error {
 	if err := s.saveHandover(ctx, *v.Project, v.Name); err != nil {
 		return err
 	}
+	v.unmountVolumes(ctx, s)
 	if _, err := s.DeleteVM(ctx, *v.Project, v.Name); err != nil {
 		return err
 	}

@@ -142,3 +142,18 @@ func otherContainerImage(ctx context.Context, s *session, change plannedChange) 
 	}
 	return "image"
 }
+
+// unmountVolumes stops a container before its deletion, which would otherwise cut the power and lose its last writes.
+func (v *vm) unmountVolumes(ctx context.Context, s *session) {
+	hasVolume := slices.ContainsFunc(value(v.Container).Mounts, func(m mount) bool { return m.Volume != nil })
+	if !hasVolume || !v.Running || v.DeletionProtection || s.IsDryRun() {
+		return
+	}
+	stopping, err := s.StopVM(ctx, *v.Project, v.Name, api.VmStop{})
+	if err == nil {
+		err = s.Wait(ctx, *v.Project, stopping.Operation)
+	}
+	if err != nil {
+		s.diagnostics.AddWarning("VM "+v.Name+" was not stopped before its deletion", "Its volumes may lack its last writes.\n\n"+err.Error())
+	}
+}
