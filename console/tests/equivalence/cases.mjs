@@ -28,7 +28,7 @@ export const NOT_COMPARED = {
     'vms/RunCommand',
     'vms/UploadFile',
   ],
-  'it shows no command': ['vms/PasteDialog', 'vms/SetPassword'],
+  'it shows no command': ['vms/PasteDialog', 'vms/SetPassword', 'vms/sendSignal'],
   'its only result is a random secret': ['cluster/rotateSigningKey', 'identity/ResetPassword'],
   'it restarts or installs machines; machines.mjs checks the button’s result': [
     'cluster/RollBack',

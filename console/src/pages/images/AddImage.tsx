@@ -124,7 +124,7 @@ export function AddImage({ project, catalogImage, onImported, onClose }: AddImag
         <FileField
           label="File"
           required={!file}
-          hint="qcow2, raw, vmdk, vhd, vhdx, vdi, ova or iso, also compressed. The format is detected."
+          hint="qcow2, raw, vmdk, vhd, vhdx, vdi, ova or iso, also compressed, or the archive of a container or kernel image. The format is detected."
           {...bind('file')}
         />
       )}

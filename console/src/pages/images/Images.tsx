@@ -28,11 +28,18 @@ import {
   openPrompt,
   projectPath,
 } from '../shared';
+import { commandLine } from '../vms/containerForm';
+import { isContainerImage, isKernel } from '../vms/queries';
 import { AddImage } from './AddImage';
 
 type Image = Vmc['ProjectImage'];
 
 const KINDS = { disk: 'Disk', iso: 'ISO', hybrid_iso: 'Hybrid ISO' };
+
+function kindOf(image: Image) {
+  if (isContainerImage(image)) return 'Container';
+  return isKernel(image) ? 'Kernel' : KINDS[image.kind ?? 'disk'];
+}
 
 export function Images() {
   const project = useProject();
@@ -40,7 +47,7 @@ export function Images() {
   return (
     <Page
       title="Images"
-      description="Disks and CDs that VMs and volumes are created from."
+      description="Disks, CDs, containers and kernels that VMs and volumes are created from."
       actions={
         <Button
           variant="primary"
@@ -73,7 +80,7 @@ export function Images() {
             value: (image) => (image.public ? 'public' : 'private'),
             cell: (image) => (image.public ? <Badge tone="info">public</Badge> : <Badge>private</Badge>),
           },
-          { header: 'Kind', filter: true, secondary: true, value: (image) => KINDS[image.kind ?? 'disk'] },
+          { header: 'Kind', filter: true, secondary: true, value: kindOf },
           {
             header: 'Disk size',
             align: 'right',
@@ -97,7 +104,7 @@ export function Images() {
         ]}
         rowActions={(image) => [
           labelActions.image(project, image),
-          {
+          !isKernel(image) && {
             label: 'Create VM',
             permission: 'vmc.vm.create',
             run: () => go(`${projectPath(project, 'new-vm')}?image=${image.name}`),
@@ -110,7 +117,8 @@ export function Images() {
 }
 
 function showImage(image: Image) {
-  const { vcpus, memory_bytes, settings } = image.defaults ?? {};
+  const { vcpus, memory_bytes, settings, container, kernel, kernel_image } = image.defaults ?? {};
+  const command = commandLine([...(container?.entrypoint ?? []), ...(container?.command ?? [])]);
   const defaults = [
     vcpus && `${vcpus} vCPUs`,
     memory_bytes && formatBytes(memory_bytes),
@@ -123,7 +131,11 @@ function showImage(image: Image) {
       <Properties
         items={[
           ['Visibility', image.public ? 'All projects' : 'This project'],
-          ['Kind', KINDS[image.kind ?? 'disk']],
+          ['Kind', kindOf(image)],
+          !!container?.reference && ['Reference', <Mono>{container.reference}</Mono>],
+          !!command && ['Command', <Mono>{command}</Mono>],
+          !!kernel && ['Kernel', kernel],
+          !!kernel_image?.boot_args && ['Kernel arguments', <Mono>{kernel_image.boot_args}</Mono>],
           ['Disk size', formatBytes(image.virtual_size_bytes)],
           ['Stored', `${formatBytes(image.size_bytes)}, ${image.format}`],
           ['VM defaults', defaults.filter(Boolean).join(', ')],

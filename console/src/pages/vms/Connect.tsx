@@ -41,12 +41,15 @@ export function Connect({ vm }: { vm: Vm }) {
             list([nic.address ?? (nic.index === 0 ? vm.address : null), nic.ipv6_address]),
           ]),
           ['DNS name', <Copyable text={vm.dns_name} />],
-          !!best && ['SSH', <Copyable text={`ssh ${user}@${best}`} />],
-          ['With the CLI', <Copyable text={cli(flag('project', vm.project), 'vm', 'ssh', vm.name)} />],
+          !!best && !vm.container && ['SSH', <Copyable text={`ssh ${user}@${best}`} />],
+          [
+            'With the CLI',
+            <Copyable text={cli(flag('project', vm.project), 'vm', vm.container ? 'logs' : 'ssh', vm.name)} />,
+          ],
         ]}
       />
       <small>
-        SSH needs a route to the address, and a security group that allows it.{' '}
+        {vm.container ? 'A connection' : 'SSH'} needs a route to the address, and a security group that allows it.{' '}
         <Link to={projectPath(vm.project, 'trace')}>Trace a packet</Link> or <Link to="/tools">get the CLI</Link>.
       </small>
     </Card>

@@ -33,9 +33,11 @@ import { flag, Reference, terraform } from '../../lib/command';
 import { formatBytes, MIB } from '../../lib/format';
 import { AddImage } from '../images/AddImage';
 import { catalogQuery, inPath, openForm, useSettings } from '../shared';
+import { ContainerCard } from './ContainerCard';
+import { EMPTY_CONTAINER } from './containerForm';
 import { DisksCard, NetworkCard } from './createFields';
 import { Placement } from './Placement';
-import { imagesQuery, isIso, names, placementGroupsQuery, volumesQuery } from './queries';
+import { imagesQuery, isContainerImage, isIso, isKernel, names, placementGroupsQuery, volumesQuery } from './queries';
 import { NODE_REQUIREMENTS, STARTUP, SYSTEMS, useHardware } from './settings';
 import { command, track, vmPage } from './vm';
 import {
@@ -63,6 +65,12 @@ const SIZES = [
 
 const EXPLAIN_DELAY_MS = 400;
 const CATALOG_PREFIX = 'catalog:';
+const MAX_TTL_HOURS = 366 * 24;
+
+function imageLabel(name: string, image?: Vmc['ProjectImage']) {
+  if (isContainerImage(image)) return `${name} (container)`;
+  return isIso(image) ? `${name} (installer ISO)` : name;
+}
 
 export function CreateVm() {
   const project = useProject();
@@ -76,7 +84,16 @@ export function CreateVm() {
     <Page title="Create VM" breadcrumbs={[{ label: 'Virtual machines', to: `/projects/${project}/vms` }]}>
       <Loaded query={images}>
         {(all) =>
-          keys.isFetched ? <CreateForm project={project} images={all} profileKeys={profileKeys} /> : <Loading />
+          keys.isFetched ? (
+            <CreateForm
+              project={project}
+              images={all.filter((image) => !isKernel(image))}
+              kernels={names(all.filter(isKernel))}
+              profileKeys={profileKeys}
+            />
+          ) : (
+            <Loading />
+          )
         }
       </Loaded>
     </Page>
@@ -86,10 +103,12 @@ export function CreateVm() {
 function CreateForm({
   project,
   images,
+  kernels,
   profileKeys,
 }: {
   project: string;
   images: Vmc['ProjectImage'][];
+  kernels: string[];
   profileKeys: string;
 }) {
   const go = useGo();
@@ -122,14 +141,21 @@ function CreateForm({
       restart: 'on-failure',
       ha: false,
       protect: false,
+
+      kernel: '',
+      container: EMPTY_CONTAINER,
     };
   });
   const { values, bind, set } = form;
   const image = named(values.image);
-  const hardware = useSettings<Vmc['VmSettings']>({ ...useHardware(project), os: false });
+  const container = image?.defaults?.container;
+  const allHardware = useHardware(project);
+  const hardware = useSettings<Vmc['VmSettings']>(container ? {} : { ...allHardware, os: false });
   const startup = useSettings(STARTUP);
-  const node = useSettings(NODE_REQUIREMENTS);
-  const body = { ...createRequest(values, image, { ...hardware.values, ...startup.values }), ...node.values };
+  const node = useSettings<Partial<Vmc['VmCreate']>>({ ...NODE_REQUIREMENTS, ...(container && { hypervisor: false }) });
+  const hasFirmware = !container && (node.values.hypervisor ?? 'kvm') === 'kvm';
+  const shown = hasFirmware ? { ...values, kernel: '' } : values;
+  const body = { ...createRequest(shown, image, { ...hardware.values, ...startup.values }), ...node.values };
   const ip = values.ipPool ? { name: body.name, pool: values.ipPool, vm: body.name } : undefined;
   const commands = [createCommand(project, body, profileKeys, [hardware.flags, startup.flags, node.flags])];
   const blocks = [vmBlock(project, body)];
@@ -184,7 +210,7 @@ function CreateForm({
               options={[
                 ...names(images).map((name) => ({
                   value: name,
-                  label: isIso(named(name)) ? `${name} (installer ISO)` : name,
+                  label: imageLabel(name, named(name)),
                 })),
                 ...names(volumes).map((name) => ({ value: VOLUME_PREFIX + name, label: `${name} (existing volume)` })),
                 ...catalog.map((name) => ({
@@ -195,15 +221,18 @@ function CreateForm({
               value={values.image}
               onChange={chooseImage}
             />
-            <SelectField
-              label="Operating system"
-              placeholder="Default"
-              options={SYSTEMS}
-              value={values.os}
-              onChange={(os) => choose({ os })}
-            />
+            {!container && (
+              <SelectField
+                label="Operating system"
+                placeholder="Default"
+                options={SYSTEMS}
+                value={values.os}
+                onChange={(os) => choose({ os })}
+              />
+            )}
           </FieldRow>
         </Card>
+        {container && <ContainerCard image={container} volumes={names(volumes)} {...bind('container')} />}
         <Card title="Size">
           <RadioGroup<string>
             label="Preset"
@@ -215,15 +244,28 @@ function CreateForm({
           />
           <FieldRow>
             <NumberField label="vCPUs" required min={1} max={64} {...bind('vcpus')} />
-            <NumberField label="Memory" unit="MiB" required min={64} {...bind('memory')} />
+            <NumberField label="Memory" unit="MiB" required min={container ? 128 : 64} {...bind('memory')} />
           </FieldRow>
         </Card>
         <DisksCard form={form} image={image} images={images} />
-        <NetworkCard project={project} form={form} />
+        <NetworkCard project={project} form={form} isContainer={!!container} />
         <Card>
           <LabelsField label="Labels" {...bind('labels')} />
           <TextArea label="Notes" rows={2} {...bind('description')} />
-          <Advanced title="Hardware">{hardware.fields}</Advanced>
+          <FieldRow>
+            <NumberField
+              label="Time to live"
+              unit="hours"
+              step="any"
+              min={0.001}
+              max={MAX_TTL_HOURS}
+              placeholder="Unlimited"
+              hint="The VM is then deleted. This cannot be changed later."
+              {...bind('ttl')}
+            />
+            {!hasFirmware && <SelectField label="Kernel" placeholder="Default" options={kernels} {...bind('kernel')} />}
+          </FieldRow>
+          {!container && <Advanced title="Hardware">{hardware.fields}</Advanced>}
           <Advanced title="Availability">
             <SelectField label="Restart policy" options={RESTART_POLICIES} {...bind('restart')} />
             {startup.fields}
@@ -236,23 +278,25 @@ function CreateForm({
             )}
             {node.fields}
           </Advanced>
-          <Advanced title="First boot">
-            <TextArea
-              label="User data"
-              placeholder="#cloud-config"
-              hint="For cloud-init, Ignition or Talos."
-              {...bind('userData')}
-            />
-          </Advanced>
+          {!container && (
+            <Advanced title="First boot">
+              <TextArea
+                label="User data"
+                placeholder="#cloud-config"
+                hint="For cloud-init, Ignition or Talos."
+                {...bind('userData')}
+              />
+            </Advanced>
+          )}
         </Card>
       </div>
       <div className="stack create-vm-summary">
         <PlacementPreview project={project} request={body} />
         <Equivalent
-          cli={hasCommand ? commands.join('\n') : undefined}
+          cli={hasCommand && commands[0] ? commands.join('\n') : undefined}
           terraform={hasBlock ? blocks.join('\n') : undefined}
         />
-        {values.password && !values.userData && (
+        {!container && values.password && !values.userData && (
           <div className="field">
             <small>user-data.yaml</small>
             <CodeBlock text={body.user_data ?? ''} />
@@ -277,6 +321,7 @@ function PlacementPreview({ project, request }: { project: string; request: Vmc[
     ssh_keys: [],
     user_data: undefined,
     description: undefined,
+    container: request.container && { ...request.container, env: undefined },
   });
   const [settled, setSettled] = useState(typed);
   useEffect(() => {

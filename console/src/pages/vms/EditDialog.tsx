@@ -131,16 +131,20 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
         <SelectField label="Restart policy" options={RESTART_POLICIES} {...bind('restart')} />
         {startup.fields}
         {placement.fields}
-        <TextArea
-          label="New SSH keys"
-          hint="One per line. They replace the VM's keys; leave it empty to keep them."
-          {...bind('sshKeys')}
-        />
-        <TextArea
-          label="New user data"
-          hint="cloud-init runs again at the next boot. Leave it empty to keep the current data."
-          {...bind('userData')}
-        />
+        {!vm.container && (
+          <>
+            <TextArea
+              label="New SSH keys"
+              hint="One per line. They replace the VM's keys; leave it empty to keep them."
+              {...bind('sshKeys')}
+            />
+            <TextArea
+              label="New user data"
+              hint="cloud-init runs again at the next boot. Leave it empty to keep the current data."
+              {...bind('userData')}
+            />
+          </>
+        )}
       </Advanced>
     </FormDialog>
   );

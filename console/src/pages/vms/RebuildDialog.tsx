@@ -4,12 +4,12 @@ import { ConfirmDialog, SelectField, useForm } from '../../kit';
 import { flag } from '../../lib/command';
 import { formatBytes } from '../../lib/format';
 import type { VmDialogProps } from './dialogs';
-import { imagesQuery, isIso, names } from './queries';
+import { imagesQuery, isDiskImage, names } from './queries';
 import { about, command, track } from './vm';
 
 export function RebuildDialog({ vm, onClose }: VmDialogProps) {
   const { values, bind } = useForm({ image: '' });
-  const images = useQuery(imagesQuery(vm.project)).data?.filter((image) => !isIso(image));
+  const images = useQuery(imagesQuery(vm.project)).data?.filter(isDiskImage);
   const keepsItsDisk = !!vm.boot_volume && !vm.owns_boot_volume;
   const rebuild = () => vmc.POST('/v1/projects/{project}/vms/{vm}/rebuild', { ...about(vm), body: values });
   return (

@@ -1,8 +1,10 @@
 import { ChevronDown } from 'lucide-react';
+import type { Vmc } from '../../api/client';
 import { Button, Card, Copyable, Labels, Link, Loaded, Menu, Message, Properties, Time, useCan } from '../../kit';
 import { formatBytes, sentence } from '../../lib/format';
-import { UsageCard } from '../shared';
+import { Mono, UsageCard } from '../shared';
 import { Connect } from './Connect';
+import { commandLine } from './containerForm';
 import { editVm } from './dialogs';
 import { guestActions, useGuest } from './guest';
 import { HardwareDialog } from './HardwareDialog';
@@ -24,16 +26,19 @@ export function Summary({ vm }: { vm: Vm }) {
     <div className="vm-summary">
       <Connect vm={vm} />
       {vm.state === 'running' && <UsageCard usage={vm.usage} />}
+      {vm.container && <Container container={vm.container} />}
       <Card title="Details">
         <Properties
           items={[
             !!vm.description && ['Notes', <span className="prose">{vm.description}</span>],
             ['Image', vm.image],
+            !!vm.kernel && ['Kernel', vm.kernel],
             ['Node', vm.node && seesNodes ? <Link to={`/nodes/${vm.node}`}>{vm.node}</Link> : vm.node],
             !!vm.moving_to && ['Migrating to', vm.moving_to],
             ['Labels', <Labels labels={vm.labels} />],
             ['Created', <Time value={vm.created_at} />],
             ['Last started', <Time value={vm.started_at} />],
+            !!vm.expires_at && ['Expires', new Date(vm.expires_at).toLocaleString()],
             ['ID', <Copyable text={vm.id} />],
           ]}
         />
@@ -51,7 +56,7 @@ export function Summary({ vm }: { vm: Vm }) {
             ['vCPUs', [vm.vcpus, platform?.cpu_model].filter(Boolean).join(' × ')],
             ['Memory', formatBytes(vm.memory_bytes)],
             ['Root disk', formatBytes(vm.disk_bytes)],
-            ['Firmware', firmware.filter(Boolean).join(', ')],
+            !vm.kernel && ['Firmware', firmware.filter(Boolean).join(', ')],
             [
               'Machine',
               [platform?.machine_type, vm.accelerator === 'tcg' ? 'emulated' : vm.accelerator?.toUpperCase()]
@@ -60,7 +65,7 @@ export function Summary({ vm }: { vm: Vm }) {
             ],
             !!settings?.devices?.length && ['Passthrough devices', settings.devices.join(', ')],
             ['Disk bus and NIC', `${settings?.disk_bus ?? 'virtio'}, ${settings?.nic_model ?? 'virtio'}`],
-            ['Boot order', (settings?.boot_order ?? ['disk', 'cdrom']).join(', ')],
+            !vm.kernel && ['Boot order', (settings?.boot_order ?? ['disk', 'cdrom']).join(', ')],
             ['Restart policy', vm.restart ?? 'on-failure'],
             ['High availability', onOff(vm.ha)],
             ['Deletion protection', onOff(settings?.deletion_protection)],
@@ -71,6 +76,25 @@ export function Summary({ vm }: { vm: Vm }) {
       {vm.state === 'running' && <Guest vm={vm} />}
       {canExplain && <PlacementCard vm={vm} />}
     </div>
+  );
+}
+
+function Container({ container }: { container: Vmc['ContainerDetails'] }) {
+  const mounts = container.mounts?.map(
+    ({ volume, path, read_only }) => `${volume} at ${path}${read_only ? ' (read-only)' : ''}`,
+  );
+  return (
+    <Card title="Container">
+      <Properties
+        items={[
+          ['Command', <Mono>{commandLine(container.command)}</Mono>],
+          ['User', container.user || 'root'],
+          ['Working directory', container.working_dir || '/'],
+          ['Environment', container.env_names?.join(', ')],
+          ['Mounts', mounts?.join(', ')],
+        ]}
+      />
+    </Card>
   );
 }
 

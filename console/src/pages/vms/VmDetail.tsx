@@ -22,6 +22,7 @@ import {
 import { sentence } from '../../lib/format';
 import { Warnings } from '../shared';
 import { Backups } from './Backups';
+import { ContainerOutput } from './ContainerOutput';
 import { Disks } from './Disks';
 import { Nics } from './Nics';
 import { Operations } from './Operations';
@@ -95,6 +96,11 @@ function Sections({ vm }: { vm: Vm }) {
       <Tabs
         tabs={[
           { id: 'summary', label: 'Summary', content: <Summary vm={vm} /> },
+          !!vm.container && {
+            id: 'output',
+            label: 'Output',
+            content: <ContainerOutput key={`${vm.id} ${vm.started_at}`} vm={vm} />,
+          },
           {
             id: 'metrics',
             label: 'Metrics',
@@ -113,7 +119,7 @@ function Sections({ vm }: { vm: Vm }) {
               </WhileRunning>
             ),
           },
-          {
+          !vm.container && {
             id: 'screen',
             label: 'Screen',
             content: (
@@ -124,7 +130,7 @@ function Sections({ vm }: { vm: Vm }) {
           },
           { id: 'disks', label: 'Disks', content: <Disks vm={vm} /> },
           { id: 'nics', label: 'Network', content: <Nics vm={vm} /> },
-          { id: 'snapshots', label: 'Snapshots', content: <Snapshots vm={vm} /> },
+          !vm.container && { id: 'snapshots', label: 'Snapshots', content: <Snapshots vm={vm} /> },
           { id: 'backups', label: 'Backups', content: <Backups vm={vm} /> },
           { id: 'operations', label: 'Tasks', content: <Operations vm={vm} /> },
         ]}

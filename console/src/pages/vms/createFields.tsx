@@ -17,7 +17,7 @@ import { plural } from '../../lib/format';
 import { offeredBridgesQuery, poolsQuery } from '../shared';
 import { PoolField } from '../volumes/forms';
 import { NetworkField } from './NetworkField';
-import { isIso, names, useSecurityGroups } from './queries';
+import { isContainerImage, isIso, names, useSecurityGroups } from './queries';
 import { GROUP_REQUIRED, type VmForm } from './vmForm';
 
 interface CardProps {
@@ -34,7 +34,8 @@ export function DisksCard({
 }: Pick<CardProps, 'form'> & { image?: Vmc['ProjectImage']; images: Vmc['ProjectImage'][] }) {
   const { dataDisks } = values;
   const included = image?.defaults?.data_disks?.length;
-  const isos = names(images.filter(isIso));
+  const isContainer = isContainerImage(image);
+  const isos = isContainer ? [] : names(images.filter(isIso));
   return (
     <Card title="Disks">
       {image && (
@@ -44,57 +45,62 @@ export function DisksCard({
             unit="GiB"
             step="any"
             required={isIso(image)}
-            placeholder="Image size"
+            placeholder={isContainer ? '1' : 'Image size'}
+            hint={isContainer ? 'Holds the changes to the image.' : undefined}
             {...bind('disk')}
           />
-          <SelectField
-            label="Storage class"
-            placeholder="Local"
-            options={[
-              { value: 'shared', label: 'Shared' },
-              { value: 'rbd', label: 'Ceph RBD' },
-            ]}
-            {...bind('volumeClass')}
-          />
-          {!values.volumeClass && <PoolField {...bind('pool')} />}
+          {!isContainer && (
+            <SelectField
+              label="Storage class"
+              placeholder="Local"
+              options={[
+                { value: 'shared', label: 'Shared' },
+                { value: 'rbd', label: 'Ceph RBD' },
+              ]}
+              {...bind('volumeClass')}
+            />
+          )}
+          {(isContainer || !values.volumeClass) && <PoolField {...bind('pool')} />}
         </FieldRow>
       )}
       {included ? (
         <p className="muted">The image brings {plural(included, 'data disk')}. You can add more afterwards.</p>
       ) : (
-        <>
-          {dataDisks.map((size, index) => (
-            <div key={index} className="data-disk">
-              <NumberField
-                label={`Data disk ${index + 1}`}
-                unit="GiB"
-                step="any"
-                min={0.001}
-                required
-                value={size}
-                onChange={(next) => set({ dataDisks: dataDisks.with(index, next) })}
-              />
+        !isContainer && (
+          <>
+            {dataDisks.map((size, index) => (
+              <div key={index} className="data-disk">
+                <NumberField
+                  label={`Data disk ${index + 1}`}
+                  unit="GiB"
+                  step="any"
+                  min={0.001}
+                  required
+                  value={size}
+                  onChange={(next) => set({ dataDisks: dataDisks.with(index, next) })}
+                />
+                <Button
+                  variant="ghost"
+                  icon={X}
+                  aria-label={`Remove data disk ${index + 1}`}
+                  onClick={() => set({ dataDisks: dataDisks.toSpliced(index, 1) })}
+                />
+              </div>
+            ))}
+            <div className="row">
               <Button
-                variant="ghost"
-                icon={X}
-                aria-label={`Remove data disk ${index + 1}`}
-                onClick={() => set({ dataDisks: dataDisks.toSpliced(index, 1) })}
-              />
+                small
+                icon={Plus}
+                permission="vmc.volume.create"
+                disabled={dataDisks.length >= MAX_DATA_DISKS}
+                onClick={() => set({ dataDisks: [...dataDisks, 10] })}
+              >
+                Add data disk
+              </Button>
+              <small>A blank volume that is created and deleted with the VM.</small>
             </div>
-          ))}
-          <div className="row">
-            <Button
-              small
-              icon={Plus}
-              permission="vmc.volume.create"
-              disabled={dataDisks.length >= MAX_DATA_DISKS}
-              onClick={() => set({ dataDisks: [...dataDisks, 10] })}
-            >
-              Add data disk
-            </Button>
-            <small>A blank volume that is created and deleted with the VM.</small>
-          </div>
-        </>
+          </>
+        )
       )}
       {isos.length > 0 && (
         <SelectField
@@ -109,11 +115,15 @@ export function DisksCard({
   );
 }
 
-export function NetworkCard({ project, form: { values, bind, set } }: CardProps) {
+export function NetworkCard({
+  project,
+  form: { values, bind, set },
+  isContainer,
+}: CardProps & { isContainer: boolean }) {
   const pools = names(useQuery(poolsQuery(project)).data);
   const lans = names(useQuery(offeredBridgesQuery(project)).data);
   return (
-    <Card title="Network and access">
+    <Card title={isContainer ? 'Network' : 'Network and access'}>
       <FieldRow>
         <NetworkField
           project={project}
@@ -140,24 +150,29 @@ export function NetworkCard({ project, form: { values, bind, set } }: CardProps)
         options={useSecurityGroups(project)}
         {...bind('securityGroups')}
       />
-      <TextArea
-        label="SSH public keys"
-        rows={2}
-        placeholder="ssh-ed25519 AAAA…"
-        hint="One per line. The keys of your profile are filled in."
-        {...bind('sshKeys')}
-      />
-      <TextField
-        label="Initial password"
-        placeholder="None"
-        disabled={!!values.userData}
-        hint={
-          values.userData
-            ? 'Not applied: set it in your user data instead.'
-            : 'For the default user of an image with cloud-init. Programs in the guest can read it, so change it there.'
-        }
-        {...bind('password')}
-      />
+      {!isContainer && (
+        <>
+          {' '}
+          <TextArea
+            label="SSH public keys"
+            rows={2}
+            placeholder="ssh-ed25519 AAAA…"
+            hint="One per line. The keys of your profile are filled in."
+            {...bind('sshKeys')}
+          />
+          <TextField
+            label="Initial password"
+            placeholder="None"
+            disabled={!!values.userData}
+            hint={
+              values.userData
+                ? 'Not applied: set it in your user data instead.'
+                : 'For the default user of an image with cloud-init. Programs in the guest can read it, so change it there.'
+            }
+            {...bind('password')}
+          />
+        </>
+      )}
     </Card>
   );
 }

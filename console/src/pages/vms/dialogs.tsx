@@ -5,7 +5,7 @@ import { Checkbox, ConfirmDialog, FormDialog, NameField, SelectField, useForm, u
 import { flag, terraform } from '../../lib/command';
 import { formatBytes, plural } from '../../lib/format';
 import { editCurrent, openForm } from '../shared';
-import { imagesQuery, isIso, names } from './queries';
+import { imagesQuery, isDiskImage, names } from './queries';
 import { about, command, track, vmPage, type Vm } from './vm';
 
 export interface VmDialogProps {
@@ -100,7 +100,7 @@ export function CloneDialog({ vm, snapshot, onClose }: VmDialogProps & { snapsho
 }
 
 export function RescueDialog({ vm, onClose }: VmDialogProps) {
-  const images = useQuery(imagesQuery(vm.project)).data?.filter((image) => !isIso(image));
+  const images = useQuery(imagesQuery(vm.project)).data?.filter(isDiskImage);
   const [image, setImage] = useState('');
   return (
     <FormDialog

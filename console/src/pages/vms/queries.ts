@@ -1,6 +1,6 @@
 // The lists that the VM forms choose from.
 import { queryOptions, useQuery } from '@tanstack/react-query';
-import { listAll, vmc } from '../../api/client';
+import { listAll, vmc, type Vmc } from '../../api/client';
 
 function projectList<T>(
   name: string,
@@ -38,3 +38,12 @@ export const useSecurityGroups = (project: string) =>
   names([{ name: 'default' }, ...(useQuery(securityGroupsQuery(project)).data ?? [])]);
 
 export const isIso = (image?: { kind?: string | null }) => image?.kind === 'iso' || image?.kind === 'hybrid_iso';
+
+export const isKernel = (image: Vmc['ProjectImage']) => !!image.defaults?.kernel_image;
+
+export const isContainerImage = (image?: Vmc['ProjectImage']) => !!image?.defaults?.container;
+
+/** Whether a volume can be a copy of it. */
+export const isVolumeSource = (image: Vmc['ProjectImage']) => !isKernel(image) && !isContainerImage(image);
+
+export const isDiskImage = (image: Vmc['ProjectImage']) => isVolumeSource(image) && !isIso(image);

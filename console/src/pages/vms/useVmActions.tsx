@@ -65,9 +65,9 @@ export function useVmActions() {
       isRunning && { label: 'Reset', icon: Zap, ...power('reset') },
       vm.state !== 'stopped' && { label: 'Power off', icon: Power, ...power('powerOff') },
       { label: 'Migrate', icon: ArrowRightLeft, permission: 'vmc.vm.start', run: open(MigrateDialog) },
-      { label: 'Clone', icon: Copy, permission: 'vmc.vm.create', run: open(CloneDialog) },
+      !vm.container && { label: 'Clone', icon: Copy, permission: 'vmc.vm.create', run: open(CloneDialog) },
       { label: 'Hardware', icon: Cpu, permission: 'vmc.vm.update', run: () => editVm(vm, HardwareDialog) },
-      {
+      !vm.container && {
         label: 'Export as OVA',
         icon: Download,
         permission: 'vmc.vm.backup',
@@ -76,8 +76,8 @@ export function useVmActions() {
       },
       vm.rescue_image
         ? { label: 'Leave rescue mode', icon: LifeBuoy, ...power('unrescue'), permission: 'vmc.vm.create' }
-        : { label: 'Rescue', icon: LifeBuoy, permission: 'vmc.vm.create', run: open(RescueDialog) },
-      {
+        : !vm.container && { label: 'Rescue', icon: LifeBuoy, permission: 'vmc.vm.create', run: open(RescueDialog) },
+      !vm.container && {
         label: 'Rebuild',
         icon: RefreshCcw,
         danger: true,
@@ -88,6 +88,7 @@ export function useVmActions() {
       },
       {
         label: 'Delete',
+        separated: !!vm.container,
         icon: Trash2,
         danger: true,
         permission: 'vmc.vm.delete',

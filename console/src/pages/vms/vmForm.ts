@@ -3,7 +3,8 @@ import type { Vmc } from '../../api/client';
 import { flag, terraform, type Word } from '../../lib/command';
 import { GIB, MIB, sizeArgument } from '../../lib/format';
 import { pairs } from '../shared';
-import { isIso } from './queries';
+import { canRun, containerRequest, runCommand, type ContainerForm } from './containerForm';
+import { isContainerImage, isIso } from './queries';
 import { command, type Vm } from './vm';
 
 export const RESTART_POLICIES = ['on-failure', 'always', 'never'] as const;
@@ -53,10 +54,16 @@ export interface VmForm {
   restart: Vmc['RestartPolicy'];
   ha: boolean;
   protect: boolean;
+  /** In hours. */
+  ttl?: number;
+
+  kernel: string;
+  container: ContainerForm;
 }
 
 /** What the image asks for, else enough for an installer, a cloud image or a minimal image. */
 export function suggestedSize(image: Vmc['ProjectImage'] | undefined, os: VmForm['os']) {
+  if (isContainerImage(image)) return { vcpus: 1, memory: 256, disk: 1 };
   if (os === 'windows') return { vcpus: 2, memory: 4096, disk: 64 };
   if (isIso(image)) return { vcpus: 2, memory: 2048, disk: 20 };
   const bytes = image?.virtual_size_bytes ?? 0;
@@ -81,7 +88,7 @@ export function createRequest(
   const nic = { index: 0, address: form.address.trim() || undefined, mac: form.mac.trim() || undefined };
   // Disks in the request would replace those of an appliance.
   const addsDisks = form.dataDisks.length > 0 && !image?.defaults?.data_disks?.length;
-  return {
+  const request = {
     name: form.name,
     description: form.description || undefined,
     ...(boot_volume
@@ -107,13 +114,42 @@ export function createRequest(
     ha: form.ha || undefined,
     start: form.start,
     settings: { ...settings, os: form.os || undefined, deletion_protection: form.protect || undefined },
+    kernel: form.kernel || undefined,
+    ttl_s: form.ttl && Math.ceil(form.ttl * 3600),
+  };
+  if (!isContainerImage(image)) return request;
+  // The form keeps the values of the fields that it hides for a container.
+  return {
+    ...request,
+    volume_class: undefined,
+    pool: form.pool || undefined,
+    cdroms: undefined,
+    data_disks: undefined,
+    ssh_keys: undefined,
+    user_data: undefined,
+    settings: { ...request.settings, os: undefined },
+    hypervisor: form.container.hypervisor,
+    container: containerRequest(form.container),
   };
 }
 
 export const optionalSize = (bytes?: number | null) => (bytes ? sizeArgument(bytes) : undefined);
 
+const runFlags = (vm: Vmc['VmCreate']) => [
+  flag('cpus', vm.vcpus),
+  flag('memory', optionalSize(vm.memory_bytes)),
+  flag('disk', optionalSize(vm.disk_bytes)),
+  flag('network', vm.network),
+  flag('security-group', vm.security_groups),
+  flag('label', pairs(Object.entries(vm.labels ?? {}))),
+  flag('restart', vm.restart),
+  flag('kernel', vm.kernel),
+  flag('ttl', vm.ttl_s && `${vm.ttl_s}s`),
+];
+
 /** `profileKeys` are the keys that the CLI installs by default; `flags` are those of the tables in settings.ts. */
 export function createCommand(project: string, vm: Vmc['VmCreate'], profileKeys: string, flags: Word) {
+  if (vm.container) return canRun(vm) ? runCommand(project, vm, [runFlags(vm), flags]) : undefined;
   const keys = vm.ssh_keys?.join('\n');
   return command(
     { project },
@@ -144,6 +180,8 @@ export function createCommand(project: string, vm: Vmc['VmCreate'], profileKeys:
     flag('restart', vm.restart),
     flag('ha', vm.ha),
     flag('deletion-protection', vm.settings?.deletion_protection),
+    flag('kernel', vm.kernel),
+    flag('ttl', vm.ttl_s && `${vm.ttl_s}s`),
     flag('no-start', !vm.start),
   );
 }
@@ -170,6 +208,9 @@ export function vmBlock(project: string, vm: Vmc['VmCreate']) {
     placement_groups: vm.groups,
     node_selector: vm.node_selector,
     hypervisor: vm.hypervisor,
+    kernel: vm.kernel,
+    ttl: vm.ttl_s,
+    container: Object.values(vm.container ?? {}).some(Boolean) ? vm.container : undefined,
     ssh_keys: vm.ssh_keys,
     user_data: vm.user_data,
     labels: vm.labels,
@@ -196,6 +237,8 @@ export function changedVmBlock(vm: Vm, changes: Partial<Vmc['VmCreate']>) {
       : { boot_volume: undefined }),
     cdroms: vm.cdroms?.map(({ image }) => image),
     nics: undefined,
+    kernel: undefined,
+    container: undefined,
     start: vm.desired_power === 'on',
     ...defined(changes),
     settings: { ...vm.settings, ...defined(changes.settings) },
@@ -206,6 +249,8 @@ export function changedVmBlock(vm: Vm, changes: Partial<Vmc['VmCreate']>) {
     'data_disks',
     'clone',
     'clone_snapshot',
+    ...(vm.container ? ['container'] : []),
+    ...(vm.expires_at ? ['ttl'] : []),
     ...(changes.ssh_keys ? [] : ['ssh_keys']),
     ...(changes.user_data ? [] : ['user_data', 'user_data_base64']),
   ];

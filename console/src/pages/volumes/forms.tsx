@@ -30,6 +30,7 @@ import {
   volumesQuery,
   type Closable,
 } from '../shared';
+import { isVolumeSource } from '../vms/queries';
 
 type Props = { volume: Vmc['Volume'] } & Closable;
 
@@ -93,7 +94,7 @@ export function CreateVolume({
   });
   const { name, from } = values;
   const [images, volumes, nodes] = [
-    useQuery(imagesQuery(project)),
+    useQuery({ ...imagesQuery(project), select: (all) => all.filter(isVolumeSource) }),
     useQuery(volumesQuery(project)),
     useQuery(nodesQuery),
   ];

@@ -1,0 +1,1 @@
+export{t as Backups}from"./Backups-D9kEHer3.js";

@@ -1,0 +1,1 @@
+export{t as BridgePage}from"./Bridges-BcHOW1Dl.js";

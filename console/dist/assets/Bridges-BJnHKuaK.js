@@ -1,1 +1,0 @@
-export{t as BridgePage}from"./Bridges-BsM4WA4v.js";

@@ -1,1 +1,0 @@
-export{r as Nodes}from"./Nodes-BXbp3BPS.js";

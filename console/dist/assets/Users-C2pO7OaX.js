@@ -1,0 +1,1 @@
+export{t as Users}from"./Users-C-_Zk7yP.js";

@@ -1,1 +1,0 @@
-export{t as Users}from"./Users-Cp_IYyF1.js";
