@@ -36,6 +36,7 @@ fn container_images_run_in_microvms() -> Result<()> {
         scenario.check_archives().context("archives")?;
         scenario.check_refusals().context("refusals")?;
         scenario.check_guests()?;
+        scenario.check_mounts_follow_their_volumes().context("mounts")?;
         scenario.check_much_output().context("much output")?;
         scenario
             .check_commands_that_cannot_start()
@@ -195,15 +196,21 @@ impl<'a> Scenario<'a> {
             .expect_failure()?
             .expect_text(&["web"])?;
 
-        // A shutdown reaches the command as SIGTERM, and the volume outlives the VM.
+        // A shutdown reaches the command as SIGTERM.
         self.hearth("vm stop web --wait").ok()?;
         self.hearth("vm logs web").ok()?.expect_text(&["stopping"])?;
+        // A deletion kills the guest, but not before its last writes have reached the volume.
+        self.hearth(&format!("vm start web --wait-for guest --timeout {TIMEOUT_S}"))
+            .ok()?;
+        self.hearth("vm exec web -- sh -c")
+            .arg("echo late >>/data/file")
+            .ok()?;
         self.hearth("vm delete web --purge --wait").ok()?;
         let output = self
             .shell("-v data:/data:ro", "cat /data/file; touch /data/new; kill -9 $$")
             .run()?;
         ensure!(
-            output.stdout == "copied\n" && output.stderr.contains("Read-only"),
+            output.stdout == "copied\nlate\n" && output.stderr.contains("Read-only"),
             "{output:?}"
         );
         ensure!(output.code == Some(137), "{output:?}");
@@ -253,6 +260,44 @@ impl<'a> Scenario<'a> {
             );
         }
         self.hearth("vm delete tiny --purge --wait").ok().map(drop)
+    }
+
+    fn check_mounts_follow_their_volumes(&self) -> Result<()> {
+        let check_mounts = |vm: &str, expected: &str| {
+            self.hearth(&format!("vm show {vm}"))
+                .ok()?
+                .expect_text(&[expected])
+                .map(drop)
+        };
+        let backups = self.machines.path().join("backups");
+        fs::create_dir(&backups)?;
+        let script = r#"
+            for name in a b; do hearth volume create $name --size 64MiB --wait; done
+            hearth run app-1 --detach --name db -v a:/a -v b:/b -- sh -c 'echo "b has: $(ls /b)."; touch /b/file; sleep 600'
+            hearth vm stop db --wait
+            hearth volume detach a --wait"#;
+        self.machine.shell(script).ok()?;
+        check_mounts("db", "-:/a, b:/b")?;
+        // The volumes now have the other order.
+        self.hearth("volume attach a db --wait").ok()?;
+        check_mounts("db", "a:/a, b:/b")?;
+        self.hearth("vm start db --wait-for guest").ok()?;
+        self.hearth("vm logs db")
+            .ok()?
+            .expect_text(&["b has: .", "b has: file."])?;
+
+        let script = r#"
+            echo 'a passphrase for tests' >"$BACKUPS.key"
+            hearth backup target create nas --directory "$BACKUPS" --passphrase-file "$BACKUPS.key"
+            backup=$(hearth -o json backup create db --exclude-volume a --wait | jq -r .id)
+            hearth vm delete db --purge --wait
+            hearth backup restore "$backup" --name copy --wait"#;
+        self.machine.shell(script).env("BACKUPS", backups).ok()?;
+        check_mounts("copy", "-:/a, copy-b:/b")?;
+        self.hearth("vm start copy --wait")
+            .expect_failure()?
+            .expect_text(&["the volume for `/a` is missing"])?;
+        self.hearth("vm delete copy --purge --wait").ok().map(drop)
     }
 
     /// The output is several times larger than its buffer. A reader that goes away ends the command.

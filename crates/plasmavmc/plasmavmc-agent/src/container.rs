@@ -37,22 +37,23 @@ pub(crate) async fn microvm_spec(node: &Node, spec: &VmSpec) -> Result<MicroVmSp
 fn init_config(spec: &VmSpec) -> Result<InitConfig, VmError> {
     let container: Container = serde_json::from_str(&spec.container_json)
         .map_err(|error| VmError::Spec(format!("this agent cannot run the container: {error}")))?;
-    // Without its volume, the command would write its data to the root disk.
-    if let Some(mount) = container.mounts.get(spec.volumes.len()) {
-        return Err(VmError::Spec(format!(
-            "the volume for `{}` is missing; attach it",
-            mount.path
-        )));
-    }
-    let mounts = container
-        .mounts
-        .into_iter()
-        .zip(0..)
-        .map(|(mount, volume)| InitMount {
+    let mut mounts = Vec::new();
+    for mount in container.mounts {
+        let mut volumes = (0..).zip(&spec.volumes);
+        let found = volumes.find(|(_, volume)| mount.volume.as_ref() == Some(&volume.volume_id));
+        // Without its volume, the command would write its data to the root disk.
+        let Some((volume, _)) = found else {
+            return Err(VmError::Spec(format!(
+                "the volume for `{}` is missing; attach one",
+                mount.path
+            )));
+        };
+        mounts.push(InitMount {
             volume,
             path: mount.path,
             read_only: mount.read_only,
         });
+    }
     Ok(InitConfig {
         hostname: spec.hostname.clone(),
         command: container.command,
@@ -66,7 +67,7 @@ fn init_config(spec: &VmSpec) -> Result<InitConfig, VmError> {
         stop_signal: container.stop_signal.unwrap_or_default(),
         waits_for_reader: container.wait_for_reader,
         network: None,
-        mounts: mounts.collect(),
+        mounts,
     })
 }
 

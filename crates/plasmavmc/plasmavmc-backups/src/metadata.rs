@@ -173,6 +173,12 @@ impl Metadata {
             .iter()
             .map(|(drive, iso)| format!("the ISO image `{}` of CD-ROM drive {drive}", iso.display_name()));
         let mut omitted: Vec<String> = isos.collect();
+        for image in vm.microvm.images() {
+            omitted.push(format!(
+                "the image `{}`, which a restore needs",
+                image.display_name()
+            ));
+        }
         for volume in &excluded {
             omitted.push(format!("the excluded volume `{}`", volume.name));
         }

@@ -369,18 +369,11 @@ fn vm_spec(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> VmSpec {
     }
 }
 
-/// Mounts belong to volumes by position. The assignment lacks a volume that is being detached, and so must lack
-/// its mount.
 fn container_json(vm: &VmRecord) -> String {
-    let Some(container) = &vm.microvm.container else {
-        return String::new();
-    };
-    let mut settings = container.settings.clone();
-    let mut volumes = vm.volumes.iter();
-    settings
-        .mounts
-        .retain(|_| volumes.next().is_none_or(|volume| !volume.detaching));
-    serde_json::json!(settings).to_string()
+    let container = vm.microvm.container.as_ref();
+    container.map_or_else(String::new, |container| {
+        serde_json::json!(container.settings).to_string()
+    })
 }
 
 fn to_string_or_empty(value: Option<impl ToString>) -> String {

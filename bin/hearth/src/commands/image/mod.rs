@@ -87,6 +87,10 @@ pub(super) async fn find_or_pull(client: &PlasmaClient, project: &Name, source: 
     let whole = reference.whole();
     let find = async || -> Result<Option<String>> {
         let mut images = list(client, project).await?;
+        // A project's own image hides a public one of the same name.
+        let own = images.iter().filter(|image| !image.public);
+        let own_names = Vec::from_iter(own.map(|image| image.name.label().clone()));
+        images.retain(|image| !image.public || !own_names.contains(image.name.label()));
         images.retain(|image| {
             image
                 .defaults

@@ -116,6 +116,13 @@ impl Freeze {
 }
 
 impl Guests {
+    /// Flushes a container's file systems. Returns immediately if its guest agent is not running.
+    pub(crate) async fn sync_container(&self, id: &MachineId) -> Result<(), GuestError> {
+        let guest = self.get(id)?;
+        let sync = async { Ok(guest.lock_thawed_agent().await?.sync_container().await?) };
+        guest.while_connected(sync).await
+    }
+
     /// Freezes a guest's file systems if its guest agent supports that. Returns immediately if there is no
     /// guest agent.
     pub(crate) async fn freeze(&self, id: &MachineId) -> Freeze {

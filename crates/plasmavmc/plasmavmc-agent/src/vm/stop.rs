@@ -16,6 +16,7 @@ use crate::shutdown::POWER_BUTTON_INTERVAL;
 /// Shutdown timeout if the assignment sets none.
 const DEFAULT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
+const CONTAINER_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3600);
 
 impl VmTask {
@@ -84,6 +85,7 @@ impl VmTask {
     ) -> Result<Next, VmError> {
         self.update_meter();
         self.report(assignment, VmState::Stopping, "being deleted".to_owned());
+        self.sync_container(assignment).await;
         if let Some(mut machine) = self.machine.take() {
             machine.end().await?;
         }
@@ -105,6 +107,29 @@ impl VmTask {
         self.stop_outcome = StopOutcome::WasOff;
         self.notify_stopped();
         Ok(Next::Gone)
+    }
+
+    /// A container's users expect its writes to outlive it, as they do under Docker, where the host caches them.
+    async fn sync_container(&mut self, assignment: &Assignment) {
+        let is_container = assignment
+            .spec
+            .as_ref()
+            .is_some_and(|spec| spec.container_image.is_some());
+        let Some(machine) = self.machine.as_mut().filter(|_| is_container) else {
+            return;
+        };
+        // The init of a command that has ended has synced already.
+        if crate::container::exit_of(&self.node, &self.id).is_some() {
+            return;
+        }
+        let sync = async {
+            if matches!(machine.status().await, Ok(RunState::Running))
+                && let Err(error) = self.node.guests.sync_container(&self.id).await
+            {
+                tracing::warn!(vm = %self.id, %error, "cannot flush a container before its deletion");
+            }
+        };
+        let _ = tokio::time::timeout(CONTAINER_SYNC_TIMEOUT, sync).await;
     }
 
     /// Tells those who wait for the node's shutdown how the guest has stopped.

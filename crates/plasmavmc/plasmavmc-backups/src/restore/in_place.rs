@@ -3,6 +3,7 @@
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_text::format::rounded_size;
 use plasmavmc_client::backups::{BackupJob, BackupRestore};
+use plasmavmc_client::container::Container;
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_core::admission::{Activity, Verdict};
 use plasmavmc_core::{Desired, OperationKind, StorageClass};
@@ -208,6 +209,12 @@ impl RestoreRequest<'_> {
                     .hint(rename_hint),
             );
         }
+        // A container's root disk holds the changes to one image, and its volumes belong at certain paths.
+        let disks_of = |container: Container| (container.image_sha256, container.mounts);
+        if vm.container_settings().map(disks_of) != self.config.container.clone().map(disks_of) {
+            let message = format!("VM `{name}` has another container image or other mounts than the backup");
+            return Err(precondition(message).hint(rename_hint));
+        }
         if let Some(volume) = vm.boot_volume()
             && volume.size_bytes < self.root_bytes
         {
@@ -236,6 +243,8 @@ impl RestoreRequest<'_> {
                 current_root_bytes > self.root_bytes.next_multiple_of(DISK_SIZE_UNIT_BYTES),
             ),
             ("network", current.network != saved.network),
+            ("kernel", current.kernel != saved.kernel),
+            ("container settings", current.container != saved.container),
             ("NICs", current.nics != saved.nics),
             (
                 "security groups",

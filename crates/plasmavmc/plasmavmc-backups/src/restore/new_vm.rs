@@ -111,6 +111,14 @@ impl RestoreRequest<'_> {
         config.name = name.to_string();
         config.image = String::new();
         config.boot_volume = None;
+        // The mounts name the original volumes. `mount_restored_volumes` gives them the new ones.
+        for mount in config
+            .container
+            .iter_mut()
+            .flat_map(|container| &mut container.mounts)
+        {
+            mount.volume = None;
+        }
         config.start = false;
 
         // Pin the machine type, so that the guest sees the same hardware regardless of the node's QEMU
@@ -255,6 +263,7 @@ impl RestoreRequest<'_> {
             if let Some(identity) = &plan.identity {
                 vm.inherit(identity);
             }
+            self.mount_restored_volumes(vm, &plan.volumes);
             vm.hold = Some(hold);
             *response_slot.lock().unwrap_or_else(PoisonError::into_inner) = Some(response);
             Ok(change)

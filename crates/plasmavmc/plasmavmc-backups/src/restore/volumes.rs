@@ -173,6 +173,21 @@ impl RestoreRequest<'_> {
         Ok(planned)
     }
 
+    /// Mounts each restored volume of a container where its original was mounted.
+    pub(super) fn mount_restored_volumes(&self, vm: &mut VmRecord, volumes: &[RestoredVolume]) {
+        for mount in self
+            .config
+            .container
+            .iter()
+            .flat_map(|container| &container.mounts)
+        {
+            let file = mount.volume.as_ref().map(|name| format!("{VOLUME_PREFIX}{name}"));
+            if let Some(volume) = volumes.iter().find(|volume| file.as_ref() == Some(&volume.file)) {
+                vm.mount_at(&mount.path, volume.id);
+            }
+        }
+    }
+
     /// Chooses storage pools for the new local disks: the `requested_pool`, or else their original pools if
     /// one node has room in all of them, or else the default pool. The choice is written to the `pool`
     /// fields of `volumes` and `new_vm_config`.

@@ -212,6 +212,11 @@ impl GuestAgent {
             .map(drop)
     }
 
+    /// Makes a container write its page cache to its disks.
+    pub async fn sync_container(&mut self) -> Result<(), GuestAgentError> {
+        self.call::<IgnoredAny>("hearth-sync", json!({})).await.map(drop)
+    }
+
     /// Whether the guest agent is `hearth-init`, which has commands in place of shell scripts.
     async fn is_init(&mut self) -> Result<bool, GuestAgentError> {
         if self.connection.is_none() {

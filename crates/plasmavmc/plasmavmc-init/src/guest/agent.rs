@@ -108,8 +108,15 @@ impl Agent {
                     let _ = killpg(Pid::from_raw(arguments.pid.cast_signed()), Signal::SIGKILL);
                 }
             }
+            "hearth-sync" => nix::unistd::sync(),
+            "guest-fsfreeze-freeze" => {
+                nix::unistd::sync();
+                return Err(io::Error::other(
+                    "a container's file systems are flushed, but not frozen",
+                ));
+            }
             "hearth-signal" => self.processes.signal_main(parse_signal(&arguments.signal)?)?,
-            _ => return self.files.execute(command, &arguments),
+            _ => return self.files.execute(command, &arguments, &self.processes.account),
         }
         Ok(json!({}))
     }

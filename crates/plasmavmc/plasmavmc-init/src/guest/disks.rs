@@ -16,6 +16,8 @@ use crate::root::mount_at;
 
 const BLOCK_BYTES: u64 = 4096;
 const CHECKED_BYTES: u64 = 1 << 20;
+/// An ext4 file system whose beginning is lost still has this.
+const BACKUP_SUPERBLOCK_AT: u64 = 128 << 20;
 const FORMATTING_MARKER: &[u8] = b"hearth-init is formatting this disk";
 /// The fields of an ext4 superblock, by their offsets on the disk.
 const BLOCK_COUNT_AT: u64 = 1024 + 4;
@@ -44,13 +46,12 @@ fn write_synced(disk: &File, bytes: &[u8], position: u64) -> io::Result<()> {
     disk.sync_data()
 }
 
-/// Returns whether it has formatted the disk.
-pub(crate) fn format_if_blank(device: &str) -> io::Result<bool> {
+pub(crate) fn format_if_blank(device: &str) -> io::Result<()> {
     let (disk, usable_blocks) = open(device)?;
     let marker_at = usable_blocks * BLOCK_BYTES;
     let was_interrupted = read(&disk, marker_at, BLOCK_BYTES)?.starts_with(FORMATTING_MARKER);
     if !was_interrupted && !is_blank(&disk, marker_at + BLOCK_BYTES)? {
-        return Ok(false);
+        return Ok(());
     }
     write_synced(&disk, FORMATTING_MARKER, marker_at)?;
     // The disk reads as zeros, so nothing needs to be initialized or discarded.
@@ -67,15 +68,20 @@ pub(crate) fn format_if_blank(device: &str) -> io::Result<bool> {
             message.trim()
         )));
     }
-    write_synced(&disk, &[0; FORMATTING_MARKER.len()], marker_at)?;
-    Ok(true)
+    write_synced(&disk, &[0; FORMATTING_MARKER.len()], marker_at)
 }
 
 fn is_blank(disk: &File, size_bytes: u64) -> io::Result<bool> {
     let length = CHECKED_BYTES.min(size_bytes);
     // The first block decides for nearly every disk that is in use.
-    for (position, length) in [(0, BLOCK_BYTES), (0, length), (size_bytes - length, length)] {
-        if read(disk, position, length)? != vec![0; length as usize] {
+    let ranges = [
+        (0, BLOCK_BYTES),
+        (0, length),
+        (size_bytes - length, length),
+        (BACKUP_SUPERBLOCK_AT, BLOCK_BYTES),
+    ];
+    for (position, length) in ranges {
+        if position + length <= size_bytes && read(disk, position, length)? != vec![0; length as usize] {
             return Ok(false);
         }
     }

@@ -2,10 +2,11 @@
 
 use std::fs::{File, Permissions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt, fchown};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use plasmavmc_init::accounts::Account;
 use serde_json::{Value, json};
 
 use crate::agent::Arguments;
@@ -19,11 +20,16 @@ pub(crate) struct Files {
 }
 
 impl Files {
-    pub(crate) fn execute(&mut self, command: &str, arguments: &Arguments) -> io::Result<Value> {
+    pub(crate) fn execute(
+        &mut self,
+        command: &str,
+        arguments: &Arguments,
+        owner: &Account,
+    ) -> io::Result<Value> {
         let path = &arguments.path;
         match command {
             "hearth-file-create" => {
-                create_unless_present(arguments).map_err(cannot(format!("create `{path}`")))?
+                create_unless_present(arguments, owner).map_err(cannot(format!("create `{path}`")))?
             }
             "guest-file-open" => {
                 let mode = arguments.mode.as_str();
@@ -69,7 +75,8 @@ impl Files {
     }
 }
 
-fn create_unless_present(arguments: &Arguments) -> io::Result<()> {
+/// A new file belongs to the command's user, who could otherwise not read it.
+fn create_unless_present(arguments: &Arguments, owner: &Account) -> io::Result<()> {
     let mode = u32::from_str_radix(&arguments.mode, 8).map_err(io::Error::other)?;
     match File::options()
         .write(true)
@@ -77,7 +84,10 @@ fn create_unless_present(arguments: &Arguments) -> io::Result<()> {
         .mode(0o600)
         .open(&arguments.path)
     {
-        Ok(file) => file.set_permissions(Permissions::from_mode(mode)),
+        Ok(file) => {
+            fchown(&file, Some(owner.uid), Some(owner.gid))?;
+            file.set_permissions(Permissions::from_mode(mode))
+        }
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
         Err(error) => Err(error),
     }

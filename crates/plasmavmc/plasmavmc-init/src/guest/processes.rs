@@ -31,7 +31,7 @@ pub(crate) struct Child {
 }
 
 pub(crate) struct Processes {
-    account: Account,
+    pub(crate) account: Account,
     /// `NAME=VALUE` entries, of which a later one wins.
     env: Vec<String>,
     working_dir: String,

@@ -59,9 +59,8 @@ pub(crate) fn load_modules(modules: Vec<File>) -> io::Result<()> {
 pub(crate) fn enter(config: &InitConfig) -> io::Result<Account> {
     // `mke2fs` is in the initrd, which is out of reach afterwards.
     disks::format_if_blank(LAYER_DISK)?;
-    let mut is_new = Vec::new();
-    for volume in &config.mounts {
-        is_new.push(!volume.read_only && disks::format_if_blank(&volume.device())?);
+    for volume in config.mounts.iter().filter(|volume| !volume.read_only) {
+        disks::format_if_blank(&volume.device())?;
     }
     mount_overlay()?;
     // This frees the initrd's memory.
@@ -77,15 +76,13 @@ pub(crate) fn enter(config: &InitConfig) -> io::Result<Account> {
     let read = |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
     let account = accounts::resolve(&config.user, &read("/etc/passwd"), &read("/etc/group"));
     let account = account.map_err(io::Error::other)?;
-    let mut volumes: Vec<_> = config.mounts.iter().zip(is_new).collect();
+    let mut volumes: Vec<_> = config.mounts.iter().collect();
     // A parent directory is mounted before its children.
-    volumes.sort_by_key(|(volume, _)| volume.path.len());
-    for (volume, is_new) in volumes {
+    volumes.sort_by_key(|volume| volume.path.len());
+    for volume in volumes {
         disks::mount(&volume.device(), &volume.path, volume.read_only)?;
-        if is_new {
-            chown(&volume.path, Some(account.uid), Some(account.gid))?;
-            // Databases refuse a data directory that is not empty.
-            fs::remove_dir(format!("{}/lost+found", volume.path))?;
+        if !volume.read_only {
+            hand_over_if_unused(&volume.path, &account)?;
         }
     }
     if !config.working_dir.is_empty() {
@@ -96,6 +93,18 @@ pub(crate) fn enter(config: &InitConfig) -> io::Result<Account> {
         )))?;
     }
     Ok(account)
+}
+
+/// Gives a file system that is as `mke2fs` has left it to the command's user. An earlier boot may have formatted it.
+fn hand_over_if_unused(path: &str, account: &Account) -> io::Result<()> {
+    const LOST_AND_FOUND: &str = "lost+found";
+    let entries = fs::read_dir(path)?.flatten().take(2);
+    if entries.map(|entry| entry.file_name()).eq([LOST_AND_FOUND]) {
+        chown(path, Some(account.uid), Some(account.gid))?;
+        // Databases refuse a data directory that is not empty. The directory stays if it holds recovered files.
+        let _ = fs::remove_dir(format!("{path}/{LOST_AND_FOUND}"));
+    }
+    Ok(())
 }
 
 fn mount_overlay() -> io::Result<()> {

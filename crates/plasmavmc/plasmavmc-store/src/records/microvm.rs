@@ -19,8 +19,8 @@ pub struct MicroVm {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContainerRecord {
     pub image: ImageReference,
-    /// The request, completed from the image. `command` includes the entry point. The mounts name no volumes,
-    /// but are in the order of the VM's volumes, so that they follow a rename and a restore.
+    /// The request, completed from the image. `command` includes the entry point. A mount has its volume's ID.
+    /// It keeps that when the volume leaves the VM, which then cannot start.
     pub settings: Container,
 }
 
@@ -46,15 +46,6 @@ impl MicroVm {
             (None, None) => {
                 matches!(name, "microvm" | "firecracker").then(|| container::node_kernel_feature(name))
             }
-        }
-    }
-
-    /// Removes the mount of the volume at `position`, which has been detached.
-    pub fn remove_mount(&mut self, position: usize) {
-        if let Some(container) = &mut self.container
-            && position < container.settings.mounts.len()
-        {
-            container.settings.mounts.remove(position);
         }
     }
 }

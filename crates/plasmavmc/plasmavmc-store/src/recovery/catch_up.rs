@@ -54,6 +54,8 @@ fn updated_vm_record(record: &VmRecord, node: &Name, reported: &Assignment) -> O
     after.generation = record.generation.max(reported.generation) + 1;
     after.resets = record.resets.max(reported.resets);
     catch_up_disks(&mut after, record, reported);
+    // Since the backup, the VM may have been protected, or restored from the trash without its time to live.
+    after.expires_at_ms = None;
 
     after.placement.node = node.clone();
     after.placement.epoch = reported.epoch;

@@ -78,11 +78,7 @@ impl VmRecord {
         config.settings = self.settings.clone();
         config.nics = self.nic_requests();
         config.kernel = self.microvm.kernel.as_ref().map(ImageReference::display_name);
-        config.container = self
-            .microvm
-            .container
-            .as_ref()
-            .map(|container| container.settings.clone());
+        config.container = self.container_settings();
         // A local root volume is recreated as a plain root disk, since its pool may be gone.
         if config.volume_class.as_deref() == Some("local") {
             config.volume_class = None;

@@ -14,6 +14,7 @@ pub mod identity;
 mod idle;
 mod label_index;
 pub mod migration;
+mod mounts;
 pub mod observe;
 pub mod power;
 mod rebuild;

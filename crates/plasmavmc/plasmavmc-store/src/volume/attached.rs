@@ -185,8 +185,7 @@ impl Store {
 
 /// Removes a detached volume from the VM. Returns whether that changed the VM's settings.
 ///
-/// The settings list the bus of each data volume by position, and a container lists its mounts in that way.
-/// So the volume's bus and mount are removed too.
+/// The settings list the bus of each data volume by position, so the volume's bus is removed too.
 fn remove_attachment(vm: &mut VmRecord, volume: VolumeId) -> bool {
     let position = vm
         .volumes
@@ -197,6 +196,5 @@ fn remove_attachment(vm: &mut VmRecord, volume: VolumeId) -> bool {
     let Some(position) = position else {
         return false;
     };
-    vm.microvm.remove_mount(position);
     vm.settings.remove_volume_bus(position)
 }

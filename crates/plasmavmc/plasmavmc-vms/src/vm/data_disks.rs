@@ -133,6 +133,7 @@ async fn add(cx: &Context<'_>, vm: &mut VmRecord, request: &DataDisk) -> Result<
         is_root_disk: true,
         ..record.new_attachment(vm.generation + 1)
     });
+    vm.assign_mount(record.id);
     let volume_write = VolumeWrite {
         before: None,
         after: &record,

@@ -30,7 +30,7 @@ use crate::change::subject::required_destination;
 use crate::change::{Context, PlannedChange, Subject, SubjectIds};
 use crate::error::{invalid, precondition};
 use crate::image::contents::defaults_of_vm;
-use crate::image::usable::usable_disk;
+use crate::image::usable::{usable_disk, usable_kernel};
 use crate::jobs::Job;
 use crate::lookup::find_vm;
 use crate::volume::replica::check_replica_not_last_copy;
@@ -208,9 +208,17 @@ async fn use_source(
     vm.image = Some(ImageReference::from(&image.value));
     inherit_hardware(vm, &image.value.defaults.settings);
     set_size(vm, requested_size(request), image.value.virtual_size_bytes)?;
+    let mut guards = vec![unchanged(&image.value.key(), image.revision)];
+    if let Some(name) = &image.value.defaults.kernel
+        && vm.hypervisor != Hypervisor::KVM
+    {
+        let kernel = usable_kernel(cx.scope, name).await?;
+        vm.microvm.kernel = Some(ImageReference::from(&kernel.value));
+        guards.push(unchanged(&kernel.value.key(), kernel.revision));
+    }
     Ok(Source {
         clone_of: None,
-        write_set: WriteSet::from_guards(vec![unchanged(&image.value.key(), image.revision)]),
+        write_set: WriteSet::from_guards(guards),
     })
 }
 

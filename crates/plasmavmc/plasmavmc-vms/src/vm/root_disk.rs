@@ -293,7 +293,9 @@ impl RootDisk {
                 "a VM on {} cannot boot from a volume",
                 validated.hypervisor.as_str()
             );
-            return Err(invalid(text).hint("use the hypervisor `kvm`, or omit the boot volume"));
+            return Err(
+                invalid(text).hint("use the hypervisor `kvm`, or omit the boot volume and the storage class")
+            );
         }
         if !matches!(self.kind, Kind::NewVolume { .. }) {
             return Ok(());

@@ -286,6 +286,10 @@ async fn check_node(scope: &Scope<'_>, old: &VmRecord, new: &VmRecord) -> Result
     }
 
     if new.ha && !old.ha {
+        for volume in &new.volumes {
+            crate::volume::actions::check_hypervisor_takes(scope, &new.hypervisor, new.ha, volume.class)
+                .await?;
+        }
         // Without a replica, a local volume ties the VM to its node.
         let has_local_volumes = new.local_volumes().next().is_some();
         if has_local_volumes && new.disks.replication.is_none() {

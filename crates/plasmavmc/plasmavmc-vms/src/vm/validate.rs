@@ -98,6 +98,10 @@ pub(super) fn update(app: &App, vm: &VmRecord, request: &VmUpdate) -> Result<VmR
     // The record also lists features that the server has added, so it may exceed the limit for users.
     raw.features.clear();
 
+    if !raw.user_data.is_empty() {
+        super::container::check_not_container(vm, "have user data")?;
+    }
+
     let valid = parse(app, &raw)?;
     check_restart_policy(vm.ha, vm.restart)?;
     check_settings(&vm.settings, &valid)?;

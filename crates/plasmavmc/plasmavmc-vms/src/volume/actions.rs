@@ -173,6 +173,7 @@ pub(crate) async fn attach(
         record.volume.serial = Some(serial(new_volume_id(), inherited_serial));
     }
     vm.volumes.push(record.new_attachment(vm.generation));
+    vm.assign_mount(record.id);
     Ok(())
 }
 

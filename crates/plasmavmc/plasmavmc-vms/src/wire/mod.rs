@@ -81,8 +81,8 @@ pub fn vm(view: &VmView, domain: &str) -> VmDetails {
     if let Some(container) = &record.microvm.container {
         details.vm.image = container.image.display_name();
         details.vm.image_id = container.image.id;
-        details.container = Some(container_details(record, &container.settings));
     }
+    details.container = record.container_settings().as_ref().map(container_details);
 
     details.warnings.extend(record.ha_warning());
     let has_guest_data = !record.ssh_keys.is_empty() || !record.user_data.is_empty();
@@ -104,16 +104,13 @@ pub fn vm(view: &VmView, domain: &str) -> VmDetails {
     details
 }
 
-fn container_details(vm: &VmRecord, settings: &Container) -> ContainerDetails {
+fn container_details(settings: &Container) -> ContainerDetails {
     let mut details = ContainerDetails::default();
     details.command.clone_from(&settings.command);
     details.env_names = settings.env.keys().cloned().collect();
     details.user = settings.user.clone().unwrap_or_default();
     details.working_dir = settings.working_dir.clone().unwrap_or_default();
     details.mounts.clone_from(&settings.mounts);
-    for (mount, volume) in details.mounts.iter_mut().zip(&vm.volumes) {
-        mount.volume = Some(volume.name.to_string());
-    }
     details
 }
 

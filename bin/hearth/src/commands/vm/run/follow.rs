@@ -22,7 +22,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the VM may be unreachable, for example while its node's agent restarts.
 const MAX_OUTAGE: Duration = Duration::from_secs(120);
 /// How long a signal waits for the guest's agent, which starts just after the command.
-const AGENT_START_TIMEOUT: Duration = Duration::from_secs(5);
+const AGENT_START_TIMEOUT: Duration = Duration::from_secs(60);
 /// The status of a program that `SIGPIPE` has ended.
 const CLOSED_PIPE_STATUS: u8 = 141;
 

@@ -297,6 +297,7 @@ impl Media {
             let attached = record.volume.attach(vm.id, vm.placement.node.as_str());
             record.volume = attached.map_err(|error| volume_error(&error))?;
             vm.volumes.push(record.new_attachment(vm.generation));
+            vm.assign_mount(record.id);
             let volume_write = VolumeWrite {
                 before: Some(stored),
                 after: &record,
@@ -313,6 +314,7 @@ impl Media {
             // This flag means that the volume is deleted with its VM. It applies to data disks too.
             attachment.is_root_disk = true;
             vm.volumes.push(attachment);
+            vm.assign_mount(record.id);
             let volume_write = VolumeWrite {
                 before: None,
                 after: &record,
