@@ -272,7 +272,7 @@ impl<'a> Scenario<'a> {
         let backups = self.machines.path().join("backups");
         fs::create_dir(&backups)?;
         let script = r#"
-            for name in a b; do hearth volume create $name --size 64MiB --wait; done
+            for name in a b; do hearth volume create $name --size 64MiB --node node01 --wait; done
             hearth run app-1 --detach --name db -v a:/a -v b:/b -- sh -c 'echo "b has: $(ls /b)."; touch /b/file; sleep 600'
             hearth vm stop db --wait
             hearth volume detach a --wait"#;
