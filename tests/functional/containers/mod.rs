@@ -273,7 +273,8 @@ impl<'a> Scenario<'a> {
         fs::create_dir(&backups)?;
         let script = r#"
             for name in a b; do hearth volume create $name --size 64MiB --node node01 --wait; done
-            hearth run app-1 --detach --name db -v a:/a -v b:/b -- sh -c 'echo "b has: $(ls /b)."; touch /b/file; sleep 600'
+            b_id=$(hearth -o json volume show b | jq -r .id)
+            hearth run app-1 --detach --name db -v a:/a -v "$b_id":/b -- sh -c 'echo "b has: $(ls /b)."; touch /b/file; sleep 600'
             hearth vm stop db --wait
             hearth volume detach a --wait"#;
         self.machine.shell(script).ok()?;

@@ -165,7 +165,10 @@ pub(super) const VM_EDITS: &[AttributeEdit] = &[
 
 /// The attributes of `hearth_vm` that have no random edit, with the reason.
 pub(super) const OTHER_VM_ATTRIBUTES: &[(&str, &str)] = &[
-    ("id project hypervisor", "a change replaces the VM"),
+    (
+        "id project hypervisor container kernel ttl",
+        "a change replaces the VM",
+    ),
     (
         "boot_volume clone clone_snapshot name_prefix user_data_base64",
         "it excludes an attribute that the VMs have",

@@ -6,6 +6,7 @@
 //! Covers: sdk/, terraform/, plasmavmc-server::http, hearth::inventory
 
 mod ansible;
+mod containers;
 mod edits;
 mod guests;
 mod lan;

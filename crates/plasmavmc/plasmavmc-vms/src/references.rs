@@ -20,12 +20,12 @@ pub(crate) const VOLUME: Kind = Kind {
     collection: Some("volumes"),
     // The parameter `volume` of a backup is not among these. Its handler takes the ID, and the volume may have
     // had another name when the backup was made.
-    fields: &["boot_volume", "exclude_volumes", "source"],
+    fields: &["boot_volume", "exclude_volumes", "mounts.volume", "source"],
 };
 pub(crate) const IMAGE: Kind = Kind {
     name: "image",
     collection: Some("images"),
-    fields: &["image", "cdroms"],
+    fields: &["image", "cdroms", "kernel"],
 };
 pub(crate) const SNAPSHOT: Kind = Kind {
     name: "snapshot",

@@ -35,6 +35,7 @@ pub struct Kind {
     /// The path segment that precedes a reference, such as `vms`.
     pub collection: Option<&'static str>,
     /// The query parameters and the fields of request bodies that hold a reference, or a list of them.
+    /// `PARENT.FIELD` means the field only within that other field.
     pub fields: &'static [&'static str],
 }
 

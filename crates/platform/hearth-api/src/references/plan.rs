@@ -104,7 +104,8 @@ fn find_fields(
         return;
     }
     for (name, property) in schema::properties(document, pointer) {
-        let kind = kind_of_field(kinds, &name);
+        let in_parent = || kind_of_field(kinds, &format!("{}.{name}", path.last()?));
+        let kind = kind_of_field(kinds, &name).or_else(in_parent);
         let path = [path, &[name]].concat();
         let value = schema::elements(document, &property).unwrap_or_else(|| property.clone());
         let variants = schema::variants(document, &value);
