@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
-use hearth_types::ErrorKind;
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::container::DEFAULT_KERNEL;
 use plasmavmc_client::images::{ImageImport, ImageName};
@@ -56,7 +55,7 @@ async fn ensure_kernels(client: &PlasmaClient, tiny_file: &Path) -> Result<()> {
 async fn exists(client: &PlasmaClient, name: &str) -> Result<bool> {
     match client.get_image(&name.parse()?).await {
         Ok(_) => Ok(true),
-        Err(error) if error.kind() == Some(ErrorKind::NotFound) => Ok(false),
+        Err(error) if error.is_not_found() => Ok(false),
         Err(error) => Err(error).with_context(|| format!("cannot look up the image `{name}`")),
     }
 }

@@ -111,8 +111,9 @@ const fn hypervisor_bus(bus: DiskBus) -> Bus {
     }
 }
 
-/// Whether the guest gets cloud-init data. A rescue image always does, because it needs the SSH keys.
+/// Whether the guest gets cloud-init data. A container never does. A rescue image does even if that is turned off,
+/// because it needs the SSH keys.
 pub(crate) fn has_cloud_init(spec: &VmSpec) -> bool {
     let is_disabled = spec.settings().is_ok_and(|settings| settings.no_cloud_init);
-    spec.rescue.is_some() || !is_disabled
+    spec.container_image.is_none() && (spec.rescue.is_some() || !is_disabled)
 }

@@ -156,7 +156,7 @@ impl Network {
                 }
                 let mut attachment = routed.attach_port(guest, groups).await?;
                 // The seed drive belongs to the whole VM, so it is created only with the first NIC.
-                if !running && guest.options.index == 0 {
+                if !running && guest.options.index == 0 && !guest.is_container {
                     // cloud-init can use the metadata service instead, so a missing seed drive does not
                     // prevent the start.
                     let created = seed::create(&routed.seeds, guest, guest.seed_syntax).await;

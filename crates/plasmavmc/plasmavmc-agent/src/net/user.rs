@@ -57,7 +57,11 @@ impl UserNetwork {
         } else {
             self.forwards(guest)
         };
-        let seed = seed::create(&self.seeds, guest, Syntax::Yaml).await?;
+        let seed = if guest.is_container {
+            None
+        } else {
+            Some(seed::create(&self.seeds, guest, Syntax::Yaml).await?)
+        };
         let backend = NetBackend::User {
             forwards,
             outbound: self.outbound,
@@ -67,7 +71,7 @@ impl UserNetwork {
                 mac: guest.mac_text(),
                 backend,
             },
-            seed: Some(seed),
+            seed,
             seed_url: None,
         })
     }

@@ -24,7 +24,7 @@ pub(super) fn machine_spec(
     mut attachment: Attachment,
     accelerator: AcceleratorKind,
 ) -> MachineSpec {
-    if !hardware::has_cloud_init(spec) || spec.container_image.is_some() {
+    if !hardware::has_cloud_init(spec) {
         attachment.seed = None;
         attachment.seed_url = None;
     }

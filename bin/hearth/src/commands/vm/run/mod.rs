@@ -134,14 +134,8 @@ fn reference(vm: &VmDetails) -> Result<Name> {
 /// Deletes the VM, and waits until its name and its volumes are free.
 async fn remove(client: &PlasmaClient, vm: &VmDetails) -> Result<()> {
     let id = reference(vm)?;
-    let deleted = match client.purge_vm(&vm.project, &id).await {
-        Err(error) if error.kind() == Some(ErrorKind::PermissionDenied) => {
-            client.delete_vm(&vm.project, &id).await.map(drop)
-        }
-        result => result.map(drop),
-    };
+    let mut lookup = client.purge_vm(&vm.project, &id).await.map(drop);
     let started_at = Instant::now();
-    let mut lookup = deleted;
     while lookup.is_ok() {
         if started_at.elapsed() > DEFAULT_WAIT_TIMEOUT {
             let hint = "check its node with `hearth status`";
