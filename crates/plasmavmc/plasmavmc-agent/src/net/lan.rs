@@ -14,6 +14,7 @@ use rtnetlink::packet_route::link::LinkAttribute;
 use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::{Handle, RouteMessageBuilder};
 
+use super::dump::dump;
 use super::error::NetError;
 use super::host::{GuestRoute, Host, forwarding_setting};
 use super::kernel::Fact;
@@ -86,9 +87,9 @@ fn netlink_error(action: &'static str, source: impl std::error::Error) -> NetErr
 
 /// Finds the interface that has `address`.
 async fn find_interface(netlink: &Handle, address: IpAddr) -> Result<ClusterLink, NetError> {
-    let mut addresses = netlink.address().get().execute();
-    let list_error = |error| netlink_error("list this machine's addresses", error);
-    while let Some(message) = addresses.try_next().await.map_err(list_error)? {
+    let addresses = dump(|netlink| netlink.address().get().execute()).await;
+    let addresses = addresses.map_err(|error| netlink_error("list this machine's addresses", error))?;
+    for message in addresses {
         let is_match = |attribute: &AddressAttribute| match attribute {
             AddressAttribute::Address(candidate) | AddressAttribute::Local(candidate) => {
                 *candidate == address

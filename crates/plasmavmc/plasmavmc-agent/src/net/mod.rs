@@ -9,6 +9,7 @@ mod async_socket;
 mod bridged;
 mod dhcp;
 mod dns;
+mod dump;
 mod edge;
 mod error;
 mod events;

@@ -5,13 +5,13 @@
 
 use std::collections::BTreeSet;
 
-use futures::TryStreamExt;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::SockaddrStorage;
 use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use rtnetlink::{Handle, IpVersion};
 use sha2::{Digest, Sha256};
 
+use super::dump::dump;
 use super::error::NetError;
 use super::kernel::Fact;
 use super::layout::{self, mark};
@@ -106,8 +106,8 @@ impl RoutingRules {
     /// Ensures that each of `networks` has a rule. Deletes this node's other rules, unless `keep_others` is
     /// set because guests that the agent has not adopted yet may still need them.
     pub(super) async fn set(&self, networks: &BTreeSet<u16>, keep_others: bool) -> Result<(), NetError> {
-        let rules = self.netlink.rule().get(self.family.clone()).execute();
-        let rules: Vec<RuleMessage> = rules.try_collect().await.map_err(|e| rule_error(&e))?;
+        let rules = dump(|netlink| netlink.rule().get(self.family.clone()).execute()).await;
+        let rules: Vec<RuleMessage> = rules.map_err(|e| rule_error(&e))?;
         let mut missing: BTreeSet<u32> = networks.iter().map(|number| mark(*number)).collect();
         for rule in rules {
             if !rule.attributes.contains(&RuleAttribute::Priority(self.priority)) {

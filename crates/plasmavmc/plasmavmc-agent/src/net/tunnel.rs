@@ -10,12 +10,12 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
-use futures::TryStreamExt;
 use nix::net::if_::if_nametoindex;
 use rtnetlink::packet_route::link::LinkAttribute;
 use rtnetlink::packet_route::route::RouteScope;
 use rtnetlink::{Handle, LinkUnspec, RouteMessageBuilder};
 
+use super::dump::dump;
 use super::error::NetError;
 use super::ipv6::rules::TUNNEL_INPUT_RULES;
 use super::kernel::Fact;
@@ -117,7 +117,7 @@ impl Tunnels {
     ) -> Result<(), NetError> {
         let mut existing = match self.existing.take() {
             Some(existing) => existing,
-            None => self.list_existing().await?,
+            None => Self::list_existing().await?,
         };
         let mut desired = desired.clone();
         if let Some(subnet) = self.transport.shared {
@@ -161,10 +161,8 @@ impl Tunnels {
     }
 
     /// Lists the networks that have a tunnel device in the kernel.
-    async fn list_existing(&self) -> Result<ExistingTunnels, NetError> {
-        let links = self.netlink.link().get().execute();
-        let links: Vec<_> = links
-            .try_collect()
+    async fn list_existing() -> Result<ExistingTunnels, NetError> {
+        let links = dump(|netlink| netlink.link().get().execute())
             .await
             .map_err(netlink_error("list the devices"))?;
         let attributes = links.iter().flat_map(|link| &link.attributes);

@@ -35,7 +35,7 @@ impl State {
             return blocked;
         }
         // The same error makes the setup of the addresses fail, which reports it.
-        let Ok(host) = HostNetwork::read(&self.netlink).await else {
+        let Ok(host) = HostNetwork::read().await else {
             return blocked;
         };
         for entry in &self.plan.addresses {

@@ -291,7 +291,7 @@ impl State {
 
     /// Computes the desired setup, and applies it to nftables, the routes, conntrack and the health checks.
     async fn apply(&mut self) -> Result<Setup, NetError> {
-        let mut host = HostNetwork::read(&self.netlink).await?;
+        let mut host = HostNetwork::read().await?;
         host.last_uplinks.clone_from(&self.uplinks);
         let has_node_addresses = self
             .plan

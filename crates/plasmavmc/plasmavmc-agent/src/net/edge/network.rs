@@ -4,14 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use futures::TryStreamExt;
 use ipnet::IpNet;
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::LinkAddr;
+use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteType};
-use rtnetlink::{Handle, RouteMessageBuilder};
 
 use super::hairpin;
+use crate::net::dump::dump;
 use crate::net::error::NetError;
 use crate::net::kernel::Links;
 use crate::net::layout;
@@ -98,7 +98,7 @@ fn parse_route(
 }
 
 impl HostNetwork {
-    pub(super) async fn read(netlink: &Handle) -> Result<Self, NetError> {
+    pub(super) async fn read() -> Result<Self, NetError> {
         let mut host = Self::interfaces().map_err(|errno| NetError::Io {
             action: "list the network devices",
             source: errno.into(),
@@ -121,7 +121,7 @@ impl HostNetwork {
         let mut routes = Vec::new();
         for (unspecified, request) in families {
             let family = request.header.address_family;
-            let messages = netlink.route().get(request).execute().try_collect().await;
+            let messages = dump(|netlink| netlink.route().get(request).execute()).await;
             let messages: Vec<RouteMessage> = messages.map_err(netlink_error("list the routes"))?;
             // A kernel without IPv6 lists the routes of all other families instead.
             let messages = messages

@@ -4,7 +4,6 @@
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
 
-use futures::TryStreamExt;
 use plasmavmc_core::Subnet6;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::neighbour::{
@@ -14,6 +13,7 @@ use rtnetlink::packet_route::route::{RouteAddress, RouteAttribute, RouteMessage,
 use rtnetlink::{Handle, RouteMessageBuilder};
 
 use super::net_error;
+use crate::net::dump::dump;
 use crate::net::error::NetError;
 
 /// The protocol number that tags the agent's routes and proxy entries, so that it can find those of a
@@ -88,11 +88,8 @@ impl Peers {
     }
 
     async fn apply_routes(&self, netlink: &Handle, keep_unlisted: bool) -> Result<(), rtnetlink::Error> {
-        let existing = netlink
-            .route()
-            .get(RouteMessageBuilder::<Ipv6Addr>::new().build())
-            .execute();
-        let existing: Vec<RouteMessage> = existing.try_collect().await?;
+        let request = RouteMessageBuilder::<Ipv6Addr>::new().build();
+        let existing: Vec<RouteMessage> = dump(|netlink| netlink.route().get(request).execute()).await?;
         let mut missing = self.routes.clone();
         let is_ours = |route: &&RouteMessage| {
             route.header.protocol == AGENT_PROTOCOL && route.header.address_family == AddressFamily::Inet6
@@ -116,12 +113,11 @@ impl Peers {
     }
 
     async fn apply_proxies(&self, netlink: &Handle, keep_unlisted: bool) -> Result<(), rtnetlink::Error> {
-        let existing = netlink
-            .neighbours()
-            .get()
-            .proxies()
-            .set_address_family(AddressFamily::Inet6);
-        let existing: Vec<NeighbourMessage> = existing.execute().try_collect().await?;
+        let list_proxies = |netlink: Handle| {
+            let request = netlink.neighbours().get().proxies();
+            request.set_address_family(AddressFamily::Inet6).execute()
+        };
+        let existing: Vec<NeighbourMessage> = dump(list_proxies).await?;
         let mut missing = self.proxies.clone();
         for proxy in existing {
             let is_ours = proxy

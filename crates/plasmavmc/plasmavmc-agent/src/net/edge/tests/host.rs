@@ -12,6 +12,7 @@ use plasmavmc_client::agent::{EdgePlan, HostNetworks, Overlay, OverlayPeer};
 use test_env::wait;
 
 use super::*;
+use crate::net::private_network::RoutingRules;
 use crate::net::routed::tap_name;
 
 /// Script that prints the kernel state which the agent sets up, without the values that differ between runs.
@@ -225,6 +226,31 @@ fn check_deleted_tap_is_reported(node1: &Node, private: &Vm, tap: &str) {
         .block_on(node1.routed.detach(&private.guest.id))
         .unwrap();
     node1.wait_for_findings(&[]);
+}
+
+/// The reconciler, the edge and the VMs' workers list the kernel's state at the same time.
+#[test]
+fn concurrent_listings_of_the_host_network_succeed() {
+    let Some((_lan, node, _other_node)) = cluster() else {
+        return;
+    };
+    // The kernel needs several datagrams to list this many rules.
+    node.namespace
+        .sh("seq 1 600 | sed 's/.*/rule add fwmark & table 1/' | ip -batch -");
+    let rules = RoutingRules::new(node.routed.netlink.clone(), "other");
+    let list_repeatedly = || {
+        let keep_others = true;
+        node.namespace.block_on(async {
+            for _ in 0..25 {
+                rules.set(&BTreeSet::new(), keep_others).await.unwrap();
+            }
+        });
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..4 {
+            scope.spawn(list_repeatedly);
+        }
+    });
 }
 
 /// Checks that a Docker-style firewall, which accepts only traffic of taps, is reported because the load
