@@ -1,15 +1,16 @@
 //! Measures the time from `hearth run` to the command's first output.
 //!
 //! The peer is a plain QEMU command with the same devices, kernel, init and image. The two are measured alternately.
+//! An emulated boot varies by more than Hearth adds, so the steps before and after it are also timed on their own.
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use hearth_tests::Cmd;
 use plasmavmc_init::InitConfig;
 use plasmavmc_init::exchange::Exchange;
@@ -37,6 +38,7 @@ pub(super) fn run(hearth: Hearth<'_>, directory: &Path, rounds: usize) -> Result
     let small = format!("{NAME}-small");
     let large = format!("{NAME}-large");
     let _small = import(hearth, directory.path(), &small, 3)?;
+    report_host_steps(hearth, &small, rounds)?;
     let _large = import(hearth, directory.path(), &large, 1024)?;
     // The first run copies the image to the node.
     time_run(hearth, &large)?;
@@ -67,10 +69,74 @@ pub(super) fn run(hearth: Hearth<'_>, directory: &Path, rounds: usize) -> Result
         "1 GiB, over 5 MiB",
     ];
     for (label, times) in labels.iter().zip(&times_ms) {
-        let [low, median, high] = [25, 50, 75].map(|rank| percentile(times, rank));
-        println!("{label:<28} {low:>7.0} / {median:.0} / {high:.0}");
+        print_quartiles(label, times);
     }
     run_concurrently(hearth, &small)
+}
+
+fn print_quartiles(label: &str, times_ms: &[f64]) {
+    let [low, median, high] = [25, 50, 75].map(|rank| percentile(times_ms, rank));
+    println!("{label:<28} {low:>7.0} / {median:.0} / {high:.0}");
+}
+
+fn report_host_steps(hearth: Hearth<'_>, image: &str, rounds: usize) -> Result<()> {
+    // The first run copies the image to the node.
+    time_run(hearth, image)?;
+    let steps: Result<Vec<_>> = (0..rounds).map(|_| time_host_steps(hearth, image)).collect();
+    let (before_ms, after_ms): (Vec<_>, Vec<_>) = steps?.into_iter().unzip();
+    println!("\nHearth's steps, in milliseconds  p25 / p50 / p75");
+    print_quartiles("request to QEMU's start", &before_ms);
+    print_quartiles("guest's write to output", &after_ms);
+    Ok(())
+}
+
+/// Returns the milliseconds from the request to the start of QEMU, and from the guest's write to its output.
+fn time_host_steps(hearth: Hearth<'_>, image: &str) -> Result<(f64, f64)> {
+    /// The position of `starttime` in `/proc/PID/stat`, after the program's name. It counts hundredths of a second.
+    const START_TIME_FIELD: usize = 19;
+    let run = hearth.command(&format!("run {image} --name {NAME} -- /busybox sh -c"));
+    let mut command = run.arg("echo ready; /busybox sleep 1").into_command();
+    let uptime = fs::read_to_string("/proc/uptime")?;
+    let requested_at_s: f64 = uptime.split(' ').next().unwrap_or_default().parse()?;
+    let mut child = command.stdout(Stdio::piped()).spawn()?;
+    BufReader::new(child.stdout.as_mut().context("no output")?).read_line(&mut String::new())?;
+    let received_at = SystemTime::now();
+
+    let qemu = QemuProcess::find()?;
+    let written_at = fs::metadata(qemu.machine_dir.join("exchange.raw"))?.modified()?;
+    let stat = fs::read_to_string(qemu.proc_dir.join("stat"))?;
+    let (_, fields) = stat.rsplit_once(") ").context("no process status")?;
+    let start_ticks: f64 = fields.split(' ').nth(START_TIME_FIELD).unwrap_or_default().parse()?;
+    ensure!(child.wait()?.success(), "`hearth run` has failed");
+    let relay = received_at.duration_since(written_at)?;
+    Ok((start_ticks * 10.0 - requested_at_s * 1000.0, relay.as_secs_f64() * 1000.0))
+}
+
+/// The QEMU of the benchmark's VM.
+struct QemuProcess {
+    proc_dir: PathBuf,
+    arguments: Vec<String>,
+    machine_dir: PathBuf,
+}
+
+impl QemuProcess {
+    fn find() -> Result<Self> {
+        for entry in fs::read_dir("/proc")?.flatten() {
+            let command_line = fs::read_to_string(entry.path().join("cmdline")).unwrap_or_default();
+            if !command_line.contains(&format!("guest={NAME},")) {
+                continue;
+            }
+            let arguments = Vec::from_iter(command_line.split('\0').map(str::to_owned));
+            let pid_file = arguments.windows(2).find(|pair| pair[0] == "-pidfile");
+            let machine_dir = Path::new(&pid_file.context("no PID file")?[1]).with_file_name("");
+            return Ok(Self {
+                proc_dir: entry.path(),
+                arguments,
+                machine_dir,
+            });
+        }
+        bail!("the container does not run on this host")
+    }
 }
 
 fn import<'a>(hearth: Hearth<'a>, directory: &Path, name: &str, mib: u32) -> Result<CleanupGuard<'a>> {
@@ -135,25 +201,17 @@ impl BareMicrovm {
             hearth,
             args: format!("vm delete {NAME} --purge --wait"),
         };
-        let command_lines = fs::read_dir("/proc")?
-            .flatten()
-            .map(|entry| fs::read_to_string(entry.path().join("cmdline")));
-        let command_line = command_lines
-            .flatten()
-            .find(|line| line.contains(&format!("guest={NAME},")));
-        let command_line = command_line.context("the container does not run on this host")?;
-        let words = Vec::from_iter(command_line.split('\0').map(str::to_owned));
-        let pid_file = words
-            .windows(2)
-            .find(|pair| pair[0] == "-pidfile")
-            .context("no PID file")?;
-        let machine_dir = Path::new(&pid_file[1]).with_file_name("");
+        let QemuProcess {
+            arguments,
+            machine_dir,
+            ..
+        } = QemuProcess::find()?;
         let intent: serde_json::Value = serde_json::from_slice(&fs::read(machine_dir.join("intent.json"))?)?;
         let image = intent["spec"]["microvm"]["container"]["image"].as_str();
 
         let mut config = Exchange::open(&machine_dir.join("exchange.raw"))?.config()?;
         config.command = COMMAND.split(' ').map(str::to_owned).collect();
-        let copied = words
+        let copied = arguments
             .windows(2)
             .filter(|pair| COPIED_OPTIONS.split(' ').any(|option| option == pair[0]));
         Ok(Self {
