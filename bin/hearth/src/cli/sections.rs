@@ -57,7 +57,7 @@ pub(super) const PAGES: &[Page] = &[
             ),
             (
                 "Starting and protection",
-                "no-start restart ha start-order start-delay shutdown-timeout deletion-protection ttl",
+                "no-start restart ha start-order start-delay shutdown-timeout deletion-protection ttl new-generation-id",
             ),
             (
                 "Hardware",

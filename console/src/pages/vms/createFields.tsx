@@ -25,7 +25,7 @@ interface CardProps {
   form: FormState<VmForm>;
 }
 
-const MAX_DATA_DISKS = 8;
+const MAX_DATA_DISKS = 24;
 
 export function DisksCard({
   form: { values, bind, set },

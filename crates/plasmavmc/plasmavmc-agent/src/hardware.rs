@@ -2,7 +2,9 @@
 
 use plasmavmc_client::agent::{ImageRef, VmSpec};
 use plasmavmc_client::hardware::{self as wire, DiskBus, GuestOs, NicModel};
-use plasmavmc_hypervisor::{BootDevice, DiskBus as Bus, Firmware, Hardware, MAX_CDROMS, Medium, PcieNic};
+use plasmavmc_hypervisor::{
+    BootDevice, DiskBus as Bus, DiskId, Firmware, Hardware, MAX_CDROMS, Medium, PcieNic,
+};
 
 use crate::disks::image_format;
 use crate::error::VmError;
@@ -70,7 +72,28 @@ pub(crate) fn from_spec(spec: &VmSpec, media: &[Option<Medium>]) -> Result<Hardw
         windows: settings.os == Some(GuestOs::Windows),
         boot_order: settings.boot_order.iter().map(boot_device).collect(),
         cdroms: media.iter().take(drive_count).cloned().collect(),
+        boot_disks: boot_disks(spec)?,
+        generation_id: spec.generation_id.clone(),
     })
+}
+
+/// Returns the disks that the firmware sees, in boot order, or none if it sees only the first.
+fn boot_disks(spec: &VmSpec) -> Result<Vec<Option<DiskId>>, VmError> {
+    let mut disks = vec![(spec.root_options.unwrap_or_default().boot_index, None)];
+    for volume in &spec.volumes {
+        let options = spec.volume_options.get(&volume.volume_id);
+        if let Some(options) = options.filter(|options| options.boot_index > 0) {
+            disks.push((
+                options.boot_index,
+                Some(DiskId::try_from(volume.volume_id.clone())?),
+            ));
+        }
+    }
+    if disks.len() == 1 {
+        return Ok(Vec::new());
+    }
+    disks.sort_by_key(|(boot_index, _)| *boot_index);
+    Ok(disks.into_iter().map(|(_, disk)| disk).collect())
 }
 
 /// Returns the medium in each CD-ROM drive, or `None` for an empty drive. In rescue mode, all drives are

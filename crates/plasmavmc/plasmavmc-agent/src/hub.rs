@@ -11,6 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use feature_tables::FeatureLevel;
+use feature_tables::tables::plasmavmc::LAYER_TUNING;
 use futures::StreamExt;
 use hearth_service::tasks::{Kind, chain};
 use hearth_service::tls::Identity;
@@ -428,6 +430,11 @@ impl Session<'_> {
             hub_message::Kind::EdgePlan(plan) => {
                 if let Some(edge) = self.node.network.edge() {
                     edge.set_plan(plan).await;
+                }
+            }
+            hub_message::Kind::FeatureLevel(level) => {
+                if LAYER_TUNING.require(FeatureLevel(level)).is_ok() {
+                    plasmavmc_hypervisor::kvm::layers::enable_tuning();
                 }
             }
             hub_message::Kind::SyncTrash(_) => self.node.trash.request_sync(),

@@ -26,6 +26,7 @@ mod commands;
 #[cfg(test)]
 mod disk_guard_tests;
 mod disk_lease;
+mod disk_limits;
 mod disk_move;
 #[cfg(test)]
 mod guard_tests;
@@ -138,6 +139,7 @@ pub(crate) struct VmTask {
     /// that operations wait for the change.
     cdrom_delay: Option<cdrom::MediaDelay>,
     live_changes: update::LiveChanges,
+    disk_limits: disk_limits::AppliedLimits,
     guest_link: guest::GuestLink,
     /// The guest's hypervisor process, while there is one.
     machine: Option<Box<dyn Machine>>,
@@ -190,6 +192,7 @@ impl VmTask {
             is_replicating: false,
             cdrom_delay: None,
             live_changes: Default::default(),
+            disk_limits: Default::default(),
             guest_link: guest::GuestLink::default(),
             machine: None,
             is_adopted: false,

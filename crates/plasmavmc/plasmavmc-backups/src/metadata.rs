@@ -15,6 +15,7 @@ use plasmavmc_store::Store;
 use plasmavmc_store::jobs::backup::{BackupTask, SavedDatabase};
 use plasmavmc_store::records::{VmRecord, VmVolume};
 use plasmavmc_store::time::now_ms;
+use plasmavmc_store::vm::disk_list::stored_options;
 use plasmavmc_store::vm::identity::Identity;
 use plasmavmc_vms::error::{contended, precondition};
 use serde::{Deserialize, Serialize};
@@ -183,9 +184,17 @@ impl Metadata {
             omitted.push(format!("the excluded volume `{}`", volume.name));
         }
 
+        // The saved options follow the order of the saved volumes.
+        let mut config = vm.config();
+        let included = vm
+            .further_disks()
+            .filter(|(_, volume)| !task.excluded_volumes.contains(&volume.name));
+        let positions = [0].into_iter().chain(included.map(|(position, _)| position));
+        config.disks = stored_options(positions.map(|position| vm.options_of_disk(position)));
+
         Ok(Self {
             vm_id: vm.id,
-            config: serde_json::json!(vm.config()),
+            config: serde_json::json!(config),
             vm_description: vm.description.clone(),
             identity: Some(vm.identity()),
             machine_type: if vm.hypervisor == Hypervisor::KVM {

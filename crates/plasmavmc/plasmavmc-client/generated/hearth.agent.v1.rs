@@ -2110,7 +2110,7 @@ pub mod agent_message {
 pub struct HubMessage {
     #[prost(
         oneof = "hub_message::Kind",
-        tags = "1, 2, 3, 4, 5, 100, 20, 70, 150, 60, 61, 30, 130"
+        tags = "1, 2, 3, 4, 5, 100, 20, 70, 150, 60, 61, 30, 161, 130"
     )]
     pub kind: ::core::option::Option<hub_message::Kind>,
 }
@@ -2150,6 +2150,9 @@ pub mod hub_message {
         /// only to agents with the feature "security_groups"
         #[prost(message, tag = "30")]
         Firewall(super::Firewall),
+        /// the cluster's feature level; not sent below level 2
+        #[prost(uint32, tag = "161")]
+        FeatureLevel(u32),
         /// call DiskTransfer.Attach with this id (feature "disk_transfer")
         #[prost(string, tag = "130")]
         OpenTransfer(::prost::alloc::string::String),
@@ -2336,6 +2339,9 @@ pub struct MigrateOut {
     /// the copies to make of its local volumes (feature "disk_moves")
     #[prost(message, repeated, tag = "101")]
     pub volumes: ::prost::alloc::vec::Vec<VolumeCopy>,
+    /// 0: no limit
+    #[prost(uint64, tag = "102")]
+    pub max_bytes_per_second: u64,
     /// the VM is stopped, and its files are copied (feature "offline_migration")
     #[prost(bool, tag = "100")]
     pub offline: bool,
@@ -2458,6 +2464,28 @@ pub struct VmSpec {
     /// the one that it last ran with; its settings may name another
     #[prost(string, optional, tag = "160")]
     pub pinned_machine_type: ::core::option::Option<::prost::alloc::string::String>,
+    /// a UUID (feature level 2)
+    #[prost(string, optional, tag = "193")]
+    pub generation_id: ::core::option::Option<::prost::alloc::string::String>,
+    /// of the root disk or boot volume (feature level 2)
+    #[prost(message, optional, tag = "194")]
+    pub root_options: ::core::option::Option<DiskOptions>,
+    /// by the ids of `volumes`; a volume with the defaults may have no entry
+    #[prost(map = "string, message", tag = "195")]
+    pub volume_options: ::std::collections::HashMap<
+        ::prost::alloc::string::String,
+        DiskOptions,
+    >,
+}
+/// 0 means not set.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DiskOptions {
+    #[prost(uint32, tag = "1")]
+    pub boot_index: u32,
+    #[prost(uint32, tag = "2")]
+    pub max_iops: u32,
+    #[prost(uint64, tag = "3")]
+    pub max_bytes_per_second: u64,
 }
 /// The security groups that matter to the VMs of a node: their own ones, and those that the rules of these name. The whole
 /// set (full) before the FullSync, then those that have changed. A group that the agent was not told of lets nothing pass.

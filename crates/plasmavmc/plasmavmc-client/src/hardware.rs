@@ -15,7 +15,7 @@ pub const EXTENDED_FEATURE: &str = "extended_hardware";
 /// Maximum number of CD-ROM drives of a VM.
 pub const MAX_CDROM_DRIVES: u8 = 2;
 /// Maximum number of data disks that a VM can be created with.
-pub const MAX_DATA_DISKS: usize = 8;
+pub const MAX_DATA_DISKS: usize = 24;
 
 /// A VM's firmware.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -35,6 +35,7 @@ pub mod contents;
 pub mod current_usage;
 mod deprecated;
 pub mod devices;
+pub mod disks;
 pub mod edge;
 pub mod events;
 pub mod groups;

@@ -15,6 +15,7 @@ use utoipa::ToSchema;
 
 use crate::agent::VmSpec;
 use crate::container::{Container, ContainerDetails};
+use crate::disks::{DiskOptions, VmDisk};
 use crate::hardware::{BootDevice, Cdrom, DataDisk, DiskBus, Firmware, GuestOs, NicModel};
 use crate::nics::{Nic, NicCreate};
 use crate::rest::{ClientError, PAGE_SIZE, PlasmaClient};
@@ -51,7 +52,7 @@ pub struct VmSettings {
     /// Buses of the volumes, in attachment order. The last entry applies to all remaining volumes. Default:
     /// `virtio`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(max_items = 12)]
+    #[schema(max_items = 25)]
     pub volume_buses: Vec<DiskBus>,
     /// The guest gets no cloud-init drive, and is not pointed to the metadata service. Imported VMs have this set.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -190,6 +191,9 @@ pub struct VmConfig {
     /// Volumes to create with the VM. If `None`, the image's data disks are used.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub data_disks: Option<Vec<DataDisk>>,
+    /// The options of the VM's disks: first the one that it boots from, then its other volumes in order.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub disks: Vec<DiskOptions>,
     /// Additional NICs. An entry with index 0 configures the primary NIC.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nics: Vec<NicCreate>,
@@ -211,6 +215,10 @@ pub struct VmConfig {
     /// Omits `memory_bytes` from the request, so that the default of the image or operating system applies.
     #[serde(skip)]
     pub default_memory: bool,
+    /// Keeps the sizes of new volumes from being rounded up to MiB. Only the server sets this, for a copy of
+    /// existing disks.
+    #[serde(skip)]
+    pub exact_disk_sizes: bool,
 }
 
 impl From<VmCreate> for VmConfig {
@@ -221,6 +229,7 @@ impl From<VmCreate> for VmConfig {
             cdroms: Vec::new(),
             pool: None,
             data_disks: None,
+            disks: Vec::new(),
             nics: Vec::new(),
             description: String::new(),
             kernel: None,
@@ -228,6 +237,7 @@ impl From<VmCreate> for VmConfig {
             ttl_s: None,
             default_vcpus: false,
             default_memory: false,
+            exact_disk_sizes: false,
         }
     }
 }
@@ -264,6 +274,7 @@ impl TryFrom<Map<String, Value>> for VmConfig {
         Ok(Self {
             kernel: parse_if_present(fields.remove("kernel"))?,
             container: parse_if_present(fields.remove("container"))?,
+            disks: parse_if_present(fields.remove("disks"))?.unwrap_or_default(),
             ttl_s: parse_if_present(fields.remove("ttl_s"))?,
             nics: parse_if_present(nics)?.unwrap_or_default(),
             settings: parse_if_present(settings)?.unwrap_or_default(),
@@ -275,6 +286,7 @@ impl TryFrom<Map<String, Value>> for VmConfig {
             vm: serde_json::from_value(Value::Object(fields))?,
             default_vcpus: false,
             default_memory: false,
+            exact_disk_sizes: false,
         })
     }
 }
@@ -319,6 +331,13 @@ pub struct VmDetails {
     /// The volumes that are deleted with the VM, other than its root disk, in the order of their creation.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub data_disks: Vec<crate::hardware::VmDataDisk>,
+    /// All disks: first the one that the VM boots from, then its other volumes in the order of attachment.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disks: Vec<VmDisk>,
+    /// The VM generation ID that the guest gets at its next start. It changes whenever the disks may have gone
+    /// back in time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation_id: Option<String>,
     /// The named storage pool of the root disk.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool: Option<String>,
@@ -429,6 +448,8 @@ impl From<Vm> for VmDetails {
             floating_ips: Vec::new(),
             owns_boot_volume: None,
             data_disks: Vec::new(),
+            disks: Vec::new(),
+            generation_id: None,
             crashed: None,
             kernel: None,
             container: None,

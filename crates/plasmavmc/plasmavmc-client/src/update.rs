@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
+use crate::disks::DiskOptions;
 use crate::hardware::DataDisk;
 use crate::settings::{VmDetails, VmSettings};
 use crate::types::RestartPolicy;
@@ -68,8 +69,16 @@ pub struct VmUpdate {
     /// All data disks, in the order of the VM's `data_disks`. An entry grows its disk, and a further entry adds
     /// a disk. A disk without an entry is detached, and stays as an ordinary volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(max_items = 8)]
+    #[schema(max_items = 24)]
     pub data_disks: Option<Vec<DataDisk>>,
+    /// Replaces the options of all disks, in the order of the VM's `disks`. A disk without an entry gets no
+    /// boot index and no limits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 25)]
+    pub disks: Option<Vec<DiskOptions>>,
+    /// Gives the VM a new generation ID, which the guest gets at its next start.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub new_generation_id: bool,
 }
 
 /// Parameters for replacing a VM's root disk. Give one of `image`, `boot_volume` and `clone`, or only

@@ -5,7 +5,7 @@
 use std::io;
 
 use bytes::Bytes;
-use hearth_types::Name;
+use hearth_types::{Labels, Name};
 use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -86,6 +86,10 @@ pub struct VmImport {
     pub uuid: Option<String>,
     /// Firmware, buses and models.
     pub settings: VmSettings,
+    /// The labels, which are the source's tags.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    pub labels: Labels,
     /// The disks, with the root disk first.
     pub disks: Vec<ImportedDisk>,
     /// The NICs.
@@ -105,6 +109,15 @@ pub struct ImportedDisk {
     pub volume: Option<String>,
     /// Size in bytes.
     pub size_bytes: u64,
+    /// The disk's place in the boot order.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boot_index: Option<u8>,
+    /// Limit on the guest's reads and writes per second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_iops: Option<u32>,
+    /// Limit on the bytes that the guest reads and writes per second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_bytes_per_second: Option<u64>,
 }
 
 /// A NIC of an imported VM.

@@ -79,7 +79,7 @@ pub use subnet6::{Subnet6, Subnet6Error};
 pub use user_data::{MAX_USER_DATA_LIMIT, is_ignition};
 pub use user_data::{UserData, UserDataError, for_guest as user_data_for_guest};
 pub use volume::{
-    AttachmentObservation, Holder, MAX_DISK_BYTES, MAX_VOLUMES_OF_VM, MIN_VOLUME_BYTES, ReconcilerOutcome,
-    ReconcilerReport, ReportedAttachment, StorageClass, TrashSource, Volume, VolumeGoal, VolumeRequestError,
-    VolumeTransition, check_volume_size, volume_progress,
+    AttachmentObservation, BASIC_VOLUMES_OF_VM, Holder, MAX_DISK_BYTES, MAX_VOLUMES_OF_VM, MIN_VOLUME_BYTES,
+    ReconcilerOutcome, ReconcilerReport, ReportedAttachment, StorageClass, TrashSource, Volume, VolumeGoal,
+    VolumeRequestError, VolumeTransition, check_volume_size, volume_progress,
 };

@@ -25,7 +25,9 @@ use serde::{Deserialize, Serialize};
 use crate::explain::{Explain, Explanation};
 
 /// Maximum number of data volumes attached to one VM. A boot volume does not count.
-pub const MAX_VOLUMES_OF_VM: usize = 8;
+pub const MAX_VOLUMES_OF_VM: usize = 24;
+/// The limit under `microvm` and `firecracker`, and before the upgrade to this release is finalized.
+pub const BASIC_VOLUMES_OF_VM: usize = 8;
 pub const MIN_VOLUME_BYTES: u64 = 1 << 20;
 /// The maximum size of a root disk or a volume, 16 TiB.
 pub const MAX_DISK_BYTES: u64 = 16 << 40;

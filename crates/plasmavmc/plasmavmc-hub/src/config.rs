@@ -104,6 +104,9 @@ pub struct PlasmaConfig {
     /// Seconds between two scrubs, which read all disks, replicas, images and backups. 0 turns them off. Default: 30 days.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scrub_interval_s: Option<u64>,
+    /// Limit on the bytes per second that each migration sends, at least 16 MiB. Default: unlimited.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration_bytes_per_second: Option<u64>,
     /// File with 32 random bytes, identical on every server. The key that encrypts the secrets of backup
     /// targets is derived from it. Without this file, no target can be added.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -189,6 +189,7 @@ pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> A
             node: migration.to.to_string(),
             address: migration.state.address.clone().unwrap_or_default(),
             offline: migration.offline,
+            max_bytes_per_second: config.migration_bytes_per_second.unwrap_or(0),
             volumes: migration
                 .volumes
                 .iter()
@@ -251,16 +252,18 @@ pub(crate) fn migration_report(progress: &agent::Passage) -> MigrationReport {
 
 /// Estimates the encoded size of an assignment, in bytes.
 fn estimated_size(assignment: &Assignment) -> usize {
-    /// Upper bound on the encoded size of all fields except SSH keys, user data, the container, snapshots and secondary
-    /// NICs. Names are at most 63 bytes long.
+    /// Upper bound on the encoded size of all fields except SSH keys, user data, the container, snapshots, volumes and
+    /// secondary NICs. Names are at most 63 bytes long.
     const BASE_BYTES: usize = 4096;
     const BYTES_PER_SNAPSHOT: usize = 512;
     const BYTES_PER_NIC: usize = 2048;
+    const BYTES_PER_VOLUME: usize = 512;
     let mut bytes = BASE_BYTES;
     if let Some(spec) = &assignment.spec {
         bytes += spec.user_data.len() + spec.container_json.len();
         bytes += spec.ssh_keys.iter().map(String::len).sum::<usize>();
         bytes += spec.secondary_nics.len() * BYTES_PER_NIC;
+        bytes += spec.volumes.len() * BYTES_PER_VOLUME;
     }
     if let Some(plan) = &assignment.snapshots {
         bytes += plan.snapshots.len() * BYTES_PER_SNAPSHOT;
@@ -359,6 +362,13 @@ fn vm_spec(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> VmSpec {
         guest_uuid: vm.inherited.uuid.map(|uuid| uuid.to_string()),
         root_serial: vm.inherited.root_serial.clone(),
         settings_json: vm.settings.to_wire(),
+        generation_id: vm.generation_id.map(|id| id.to_string()),
+        root_options: vm.disk_options.first().copied().map(Into::into),
+        volume_options: vm
+            .further_disks()
+            .filter(|(position, volume)| *position < vm.disk_options.len() && !volume.detaching)
+            .map(|(position, volume)| (volume.id.to_string(), vm.options_of_disk(position).into()))
+            .collect(),
         hypervisor: vm.hypervisor.as_str().to_owned(),
         volumes: vm
             .volumes

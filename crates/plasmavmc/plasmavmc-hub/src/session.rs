@@ -30,6 +30,7 @@ use std::time::Duration;
 use chainfire_client::{KeyValue, WatchEvent, WatchUpdate};
 use hearth_service::tasks::chain;
 use hearth_types::{Name, VmId, VolumeId};
+use iam_client::feature_level::{self, FeatureLevelRecord};
 use plasmavmc_client::agent::{
     self, AgentMessage, Delta, FullSync, Hello, VolumeWork, VolumeWorkResult, Welcome, agent_message,
     hub_message,
@@ -89,6 +90,8 @@ enum SessionEnd {
     InvalidReport(#[from] InvalidReport),
     #[error(transparent)]
     Store(#[from] StoreError),
+    #[error("{}", .0.message)]
+    FeatureLevel(hearth_service::error::ApiError),
     #[error("the assignment watch ended")]
     Watch(#[source] chainfire_client::Error),
     #[error("the assignment history was compacted")]
@@ -315,6 +318,7 @@ impl Session {
             scrub_interval_s: scrub_interval.map_or(0, |interval| interval.as_secs()),
         };
         self.send_message(hub_message::Kind::Welcome(welcome)).await?;
+        self.send_feature_level().await?;
         self.send_host_networks().await?;
         self.send_all_assignments().await?;
         self.send_all_volume_work().await
@@ -572,6 +576,9 @@ impl Session {
         // This key is written to make all nodes sync their trash, which holds deleted disks for a while.
         let mut trash_signal = chainfire.watch(keys::TRASH_SYNC_SIGNAL, first_unsent_revision);
         let mut storage_tasks = chainfire.watch(tasks_of(self.node.as_str()), first_unsent_revision);
+        let mut level_changes = chainfire.watch(feature_level::KEY, first_unsent_revision);
+        // The level may have risen since the initial sync read it.
+        self.send_feature_level().await?;
 
         // Pick up firewall changes made between the initial sync and this subscription.
         let mut firewall = self.hub.inner.firewall.subscribe();
@@ -606,12 +613,27 @@ impl Session {
                     WatchUpdate::Progress { .. } => {}
                     WatchUpdate::Compacted { .. } => return Err(SessionEnd::Compacted),
                 },
+                update = level_changes.next() => match update.map_err(SessionEnd::Watch)? {
+                    WatchUpdate::Events { .. } => self.send_feature_level().await?,
+                    WatchUpdate::Progress { .. } => {}
+                    WatchUpdate::Compacted { .. } => return Err(SessionEnd::Compacted),
+                },
                 Ok(()) = edge.changed() => self.send_edge_plan().await?,
                 Ok(()) = self.host_networks.changed() => self.send_host_networks().await?,
                 // The sender lives as long as the hub, so this channel never closes.
                 Ok(()) = firewall.changed() => self.send_groups(SyncMode::Incremental).await?,
             }
         }
+    }
+
+    /// Agents of the previous release do not know this message. None is left once the level has risen.
+    async fn send_feature_level(&self) -> Result<(), SessionEnd> {
+        let level = feature_level::read(self.store().client()).await;
+        let level = level.map_err(SessionEnd::FeatureLevel)?;
+        if level == FeatureLevelRecord::level_of(None) {
+            return Ok(());
+        }
+        self.send_message(hub_message::Kind::FeatureLevel(level.0)).await
     }
 
     async fn request_trash_sync(&self) -> Result<(), SessionEnd> {

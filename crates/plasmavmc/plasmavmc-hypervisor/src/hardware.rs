@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
-use crate::ImageFormat;
+use crate::{DiskId, ImageFormat};
 
 /// Maximum number of CD-ROM drives per guest.
 pub const MAX_CDROMS: usize = 2;
@@ -26,7 +26,7 @@ pub enum Firmware {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BootDevice {
-    /// The root disk.
+    /// The disks in [`Hardware::boot_disks`].
     Disk,
     /// The CD-ROM drives, in order.
     Cdrom,
@@ -73,6 +73,13 @@ impl Medium {
     }
 }
 
+/// Limits on a guest's reads and writes of one disk. 0 means no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct DiskLimits {
+    pub iops: u32,
+    pub bytes_per_second: u64,
+}
+
 /// Firmware and devices of a guest.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -102,6 +109,13 @@ pub struct Hardware {
     pub pcie_nic: Option<PcieNic>,
     /// The host devices passed through to the guest.
     pub devices: Vec<plasmavmc_core::device::Functions>,
+    /// The disks that the firmware sees, in boot order. `None` is the disk that the VM boots from, which is the
+    /// only one if the list is empty.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub boot_disks: Vec<Option<DiskId>>,
+    /// The VM generation ID, a UUID. It tells the guest when its disks have gone back in time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub generation_id: Option<String>,
     /// The guest's Ignition configuration. It may contain secrets, so it is left out when the specification
     /// is written to disk.
     #[serde(skip)]
@@ -142,7 +156,17 @@ impl Hardware {
             order => order,
         };
         let position = order.iter().position(|listed| *listed == device)?;
-        // Leave room after each kind for the indexes of further CD-ROM drives.
-        Some(position * MAX_CDROMS)
+        // Leave room after each kind for the indexes of its further devices.
+        Some(position * MAX_CDROMS.max(self.boot_disks.len()))
+    }
+
+    /// Returns QEMU's `bootindex` for a volume, or for the disk that the VM boots from.
+    pub(crate) fn disk_boot_index(&self, volume: Option<&DiskId>) -> Option<usize> {
+        let disks = match self.boot_disks.as_slice() {
+            [] => &[None],
+            disks => disks,
+        };
+        let position = disks.iter().position(|disk| disk.as_ref() == volume)?;
+        Some(self.boot_index(BootDevice::Disk)? + position)
     }
 }

@@ -308,6 +308,18 @@ pub trait Machine: Send + Sync + fmt::Debug {
         Box::pin(async { Err(hot_plug_unsupported()) })
     }
 
+    /// Sets the I/O limits of the listed disks, and removes those of all others. `None` is a root disk that is
+    /// not a volume. Returns whether the guest has all of the listed disks.
+    ///
+    /// # Errors
+    /// Fails if the monitor does not respond.
+    fn limit_disks<'a>(
+        &'a mut self,
+        limits: &'a std::collections::BTreeMap<Option<DiskId>, crate::DiskLimits>,
+    ) -> BoxFuture<'a, Result<bool, HypervisorError>> {
+        Box::pin(async { Ok(limits.is_empty()) })
+    }
+
     /// Starts a point-in-time copy of an open volume into a new file. Later guest writes are not included. A
     /// volume can have only one copy in progress.
     ///

@@ -63,7 +63,7 @@ pub use error::HypervisorError;
 pub use firecracker::FirecrackerBackend;
 pub use guest_agent::{ExecOutput, ExecSpec, GuestAgent, GuestAgentError, GuestInterface, GuestOs};
 pub use guest_probe::{AgentChannel, BootProgress, DiskCounters, GuestProbe};
-pub use hardware::{BootDevice, DiskBus, Firmware, Hardware, MAX_CDROMS, Medium, PcieNic};
+pub use hardware::{BootDevice, DiskBus, DiskLimits, Firmware, Hardware, MAX_CDROMS, Medium, PcieNic};
 pub use host_info::{HostFeature, HostInfo, Platform, RunningPlatform};
 pub use hypervisor::{
     AdoptOutcome, Capabilities, DiskFault, Hypervisor, IncomingMigration, Inventory, Machine, MachineInfo,

@@ -7,6 +7,7 @@ mod layer_guards;
 mod monitor;
 mod qemu;
 mod qemu_dirty_pages;
+mod qemu_disks;
 mod qemu_export;
 mod qemu_final_sync;
 mod qemu_firmware;

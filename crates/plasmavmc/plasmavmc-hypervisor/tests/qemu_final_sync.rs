@@ -1,10 +1,10 @@
-//! Tests that writes which the disk mirror has not copied at the switch-over still reach the target.
+//! Tests that a guest cannot outrun the disk mirror, and that its last writes reach the target.
 //!
 //! During a live migration, QEMU's *mirror* job copies the disk to the target. The *switch-over* is the final
 //! step, in which the guest is paused and moves to the target.
 //!
-//! The mirror keeps up with an emulated guest, so the test creates the backlog itself: it stalls the mirror's
-//! connection, and writes from the monitor.
+//! The mirror keeps up with an emulated guest, so the test stalls the mirror's connection, and writes from the
+//! monitor.
 
 use std::path::Path;
 use std::process::Command;
@@ -26,7 +26,7 @@ use crate::sweep::ProcessCleanup;
 const WRITES: u64 = 48;
 /// Leaves gaps between the writes, so that the mirror cannot merge them.
 const STRIDE: u64 = 256 << 10;
-/// How long the connection stays stalled once the switch-over is requested.
+/// How long the connection stays stalled during the writes, and again once the switch-over is requested.
 const STALL: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(20);
 /// How mirrors identify the root disk. Other disks are identified by their volume ID.
@@ -86,7 +86,7 @@ async fn wait_for_completion(machine: &mut dyn Machine) {
 }
 
 #[tokio::test]
-async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
+async fn writes_wait_for_a_stalled_mirror_and_reach_the_target() {
     if Command::new("qemu-system-x86_64")
         .arg("--version")
         .output()
@@ -146,14 +146,15 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
     let mut network = Box::pin(async { tokio::join!(forward_disk, forward_memory) });
     with_network(&mut network, migrate_until_switch_over).await;
 
-    // Nothing polls `network` now, so these writes pile up in the mirror.
-    disk_io(source_disk.dir(), requests("write"));
-    let job = &qmp(source_disk.dir(), "query-block-jobs", json!({}))[0];
-    let mirrored_bytes = &job["offset"];
-    assert_eq!(*mirrored_bytes, 0, "the mirror was not stalled: {job}");
+    // Nothing polls `network` now, so the first write cannot complete.
+    let source_dir = source_disk.dir().to_owned();
+    let writes = tokio::task::spawn_blocking(move || disk_io(&source_dir, requests("write")));
+    sleep(STALL).await;
+    assert!(!writes.is_finished(), "the writes have outrun the mirror");
+    with_network(&mut network, async { writes.await.unwrap() }).await;
 
     // Polling the source's progress makes the backend request the switch-over. Let the data flow only after
-    // a delay, so that the backlog still exists at that moment.
+    // a delay, so that the target has not been flushed at that moment.
     let AdoptOutcome::Running(mut source) = source_host.adopt(&spec.id).await.unwrap() else {
         panic!("the source has exited");
     };

@@ -4,11 +4,11 @@
 use crate::bytes::printable;
 use crate::detect::{Content, DiskFormat};
 use crate::unpack::UnpackedFile;
-use crate::vm::{Definition, ovf, text};
+use crate::vm::{Definition, ovf, text, vagrant};
 use crate::{ImportError, Requirements};
 
-/// The root disk and eight data disks.
-const MAX_DISKS: usize = 9;
+/// The root disk and the data disks.
+const MAX_DISKS: usize = 1 + plasmavmc_core::MAX_VOLUMES_OF_VM;
 
 /// The contents of an OVA other than its root disk.
 #[derive(Default)]
@@ -24,6 +24,7 @@ pub(crate) enum ApplianceDisk {
 }
 
 /// Finds and parses the first OVF descriptor among `files`, which are the archive's members with their names.
+/// Without one, the list of disks of a Vagrant box serves as the descriptor.
 ///
 /// Returns `Ok(None)` if there is no descriptor, and `Ok(Some(Err(reason)))` if it cannot be parsed. The
 /// outer error means that a file could not be read.
@@ -35,6 +36,13 @@ pub(crate) fn find_descriptor(
             && let Some(text) = text::read(&file.path)?.filter(|text| ovf::is_descriptor(text))
         {
             return Ok(Some(ovf::parse(&text).map_err(|reason| printable(&reason))));
+        }
+    }
+    for (name, file) in files {
+        if base_name(name) == vagrant::METADATA_FILE
+            && let Some(parsed) = text::read(&file.path)?.and_then(|text| vagrant::parse(&text))
+        {
+            return Ok(Some(parsed));
         }
     }
     Ok(None)

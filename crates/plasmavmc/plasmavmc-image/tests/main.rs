@@ -8,4 +8,5 @@ mod rejected;
 mod support;
 mod vm_archives;
 mod vm_configurations;
+mod vm_settings;
 mod writer;

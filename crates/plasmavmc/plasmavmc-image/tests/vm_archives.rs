@@ -112,7 +112,11 @@ fn a_proxmox_backup_is_extracted_completely_or_rejected() {
             assert!(vm.disks.len() == 1 && parts[0] == disk, "{packer}");
             assert_eq!(
                 vm.warnings,
-                ["not kept: disk virtio1, which was excluded from the backup"]
+                [
+                    "the chipset changes from i440fx to q35",
+                    "not kept: `backup=0` of virtio1",
+                    "not kept: disk virtio1, which was excluded from the backup"
+                ]
             );
         }
         fixture.sh("truncate -s -2 out");
@@ -177,6 +181,12 @@ fn an_exported_ova_is_read_by_other_tools_and_imports_as_the_same_vm() {
     fixture.sh("[ $(tar -tf web.ova | head -n 1) = web.ovf ]");
     fixture.sh("tar -xf web.ova; sha256sum --strict -c web.mf");
     fixture.sh("qemu-img compare disk.raw web-disk1.vmdk");
+
+    // An OVF's firmware sees all disks.
+    let mut vm = vm;
+    for (disk, boot_index) in vm.disks.iter_mut().zip(1..) {
+        disk.options.boot_index = Some(boot_index);
+    }
 
     // Import it as a server does, and as the CLI does.
     let server_lookup = None;

@@ -334,6 +334,7 @@ impl Store {
         let mut after = before.clone();
         after.placement.node = target_node.clone();
         after.placement.epoch = before.next_epoch();
+        after.renew_generation_id();
         after.disks = match disks {
             // The VM has no files on the target yet.
             LocalDisks::Replaced => DiskState::new(),
@@ -439,7 +440,7 @@ impl Store {
             } else if let Some(stored) = self.volume(before.project_id, volume.id).await? {
                 let mut detached = stored.value.clone();
                 detached.volume = detached.volume.freed();
-                after.volumes.retain(|attached| attached.id != volume.id);
+                after.remove_volume(volume.id);
                 let detach_writes = self.replace_volume_writes(&stored, &detached, now_ms()).await?;
                 write_set = write_set.and(detach_writes);
             }

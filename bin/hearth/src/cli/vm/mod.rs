@@ -1,5 +1,6 @@
 //! Arguments of `hearth vm`.
 
+pub(crate) mod disk;
 pub(crate) mod guest;
 pub(crate) mod hardware;
 pub(crate) mod nic;
@@ -154,6 +155,9 @@ pub(crate) enum Vm {
     /// Manage network interfaces (NICs)
     #[command(subcommand)]
     Nic(nic::Nic),
+    /// List a VM's disks, or change their buses, boot order and limits
+    #[command(subcommand)]
+    Disk(disk::VmDisk),
     /// Insert or eject a CD
     #[command(subcommand)]
     Cdrom(hardware::Cdrom),

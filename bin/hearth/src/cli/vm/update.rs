@@ -69,6 +69,9 @@ pub(crate) struct VmUpdateArgs {
     /// unless the VM has snapshots or deletion protection; the old disk is kept in the trash
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
     pub(crate) ha: Option<bool>,
+    /// Give the guest a new VM generation ID at its next start, which tells it that its disks were replaced
+    #[arg(long)]
+    pub(crate) new_generation_id: bool,
     #[command(flatten)]
     pub(crate) settings: SettingsArgs,
     #[command(flatten)]

@@ -17,16 +17,18 @@ use plasmavmc_image::vm::{Description, Lookup, Source, Stream};
 use plasmavmc_image::{ImportError, Limits, Options};
 use tokio::sync::{mpsc, oneshot};
 
-use crate::cli::vm::{hardware, transfer};
+use crate::cli::vm::{settings, transfer};
 use crate::commands::env::Env;
 use crate::commands::file_transfer::show_progress;
 use crate::commands::input::local_disk;
-use crate::output::{Progress, bytes, note};
+use crate::output::{Progress, bytes, format_labels, note};
 
 /// While the source yields only zeros, which are not sent, a keep-alive is sent at this interval.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// How far the encoder may run ahead of the upload.
 const MAX_QUEUED_CHUNKS: usize = 4;
+/// What the error of a server up to release 42771329 says about a description with options.
+const RELEASED_SERVERS_REFUSAL: &str = "unknown field `options`";
 /// Generous local limits. The server enforces the real ones.
 const LIMITS: Limits = Limits {
     max_file_bytes: u64::MAX,
@@ -55,11 +57,19 @@ pub(super) async fn run(env: &Env, project: &Name, args: transfer::VmImport) -> 
     let reader = tokio::task::spawn_blocking(move || {
         read_source(&file, &work_dir, &lookup, description_tx, approval_rx)
     });
-    if let Ok(description) = description_rx.await {
+    let mut server_knows_options = true;
+    if let Ok(mut description) = description_rx.await {
         let mut dry_run_query = query_from_args(&args);
         dry_run_query.dry_run = true;
-        let no_disks = Stream::default();
-        let plan = upload(env, project, &dry_run_query, description, no_disks).await?;
+        let dry_run = |description| upload(env, project, &dry_run_query, description, Stream::default());
+        let plan = match dry_run(description.clone()).await {
+            Err(error) if format!("{error:#}").contains(RELEASED_SERVERS_REFUSAL) => {
+                server_knows_options = false;
+                description.drop_options();
+                dry_run(description).await?
+            }
+            plan => plan?,
+        };
         if args.dry_run {
             return show(env, &plan);
         }
@@ -67,9 +77,12 @@ pub(super) async fn run(env: &Env, project: &Name, args: transfer::VmImport) -> 
         let _ = approval_tx.send(());
     }
 
-    let (description, contents) = reader
+    let (mut description, contents) = reader
         .await?
         .map_err(|error| local_disk::import_failure(&args.file, &error))?;
+    if !server_knows_options {
+        description.drop_options();
+    }
     let imported = upload(env, project, &query_from_args(&args), description, contents).await?;
     show(env, &imported)?;
     note(format!(
@@ -177,13 +190,21 @@ fn show(env: &Env, import: &VmImport) -> Result<()> {
         ("memory", bytes(import.memory_bytes)),
         ("uuid", import.uuid.clone().unwrap_or_default()),
     ];
-    fields.extend(hardware::rows(&import.settings));
+    fields.extend(settings::rows(&import.settings));
+    fields.push(("labels", format_labels(&import.labels)));
     for disk in &import.disks {
         let target = match &disk.volume {
             Some(name) => format!("volume {name}"),
             None => "root disk".to_owned(),
         };
-        fields.push((&disk.source, format!("{target}, {}", bytes(disk.size_bytes))));
+        let mut details = vec![target, bytes(disk.size_bytes)];
+        details.extend(disk.boot_index.map(|index| format!("boot index {index}")));
+        details.extend(disk.max_iops.map(|iops| format!("at most {iops} IOPS")));
+        details.extend(
+            disk.max_bytes_per_second
+                .map(|limit| format!("at most {}/s", bytes(limit))),
+        );
+        fields.push((&disk.source, details.join(", ")));
     }
     for nic in &import.nics {
         let network = nic.network.as_deref().unwrap_or("shared");

@@ -4,6 +4,7 @@ mod batch;
 mod cdrom;
 mod console;
 mod create;
+mod disk;
 mod explain;
 mod export;
 mod guest;
@@ -102,6 +103,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         }
         Command::Delete { vms, purge, wait } => batch(vms, Action::Delete { purge }, wait).await,
         Command::Nic(command) => nic::run(env, &client, &project, command).await,
+        Command::Disk(command) => disk::run(env, &client, &project, command).await,
         Command::Cdrom(command) => cdrom::run(env, &client, &project, command).await,
         Command::Vnc { name, port } => vnc::forward(&client, &project, &parse_vm_name(&name)?, port).await,
         Command::Backup {

@@ -25,6 +25,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     update.disk_bytes = args.disk;
     update.restart = args.restart;
     update.ha = args.ha;
+    update.new_generation_id = args.new_generation_id;
     update.labels = args.labels.patch()?;
     if args.clear_groups || !args.group.is_empty() {
         update.groups = Some(args.group);

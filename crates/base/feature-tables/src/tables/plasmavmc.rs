@@ -102,7 +102,60 @@ pub const MICROVMS: Feature = Feature {
     ],
 };
 
+/// The previous release would start such a VM without these, and has no ports for so many disks.
+pub const DISK_LISTS: Feature = Feature {
+    id: "disk-lists",
+    level: FeatureLevel(2),
+    summary: "a disk's boot index and I/O limits, more than 8 volumes per VM, and VM generation IDs",
+    note: "An existing VM gets a generation ID with `hearth vm update --new-generation-id`.",
+    stored: &[
+        "plasmavmc-client::DiskOptions",
+        "plasmavmc-client::VmConfig.disks",
+        "plasmavmc-client::VmUpdate.disks",
+        "plasmavmc-client::VmUpdate.new_generation_id",
+        "plasmavmc-hypervisor::GuestProfile.extra_ports",
+        "plasmavmc-hypervisor::GuestProfile.generation_id",
+        "plasmavmc-hypervisor::Hardware.boot_disks",
+        "plasmavmc-hypervisor::Hardware.generation_id",
+        "plasmavmc-store::VmRecord.disk_options",
+        "plasmavmc-store::VmRecord.generation_id",
+    ],
+};
+
+/// The previous release cannot plan a merge of such layers when space is short, and allows a guest less memory
+/// for caches.
+pub const LAYER_TUNING: Feature = Feature {
+    id: "layer-tuning",
+    level: FeatureLevel(2),
+    summary: "qcow2 subclusters in the layers above images and snapshots, and larger caches for their tables",
+    note: "Existing layers stay as they are.",
+    stored: &[],
+};
+
 pub(super) const TABLE: &[Feature] = &[
+    DISK_LISTS,
+    LAYER_TUNING,
+    Feature {
+        id: "import-options",
+        level: FeatureLevel::PREVIOUS,
+        summary: "`hearth vm import` keeps the CPU model, protection, start order, tags, notes and NIC limits",
+        note: "Against a server of the previous release, the CLI leaves them out with a warning.",
+        stored: &[
+            "plasmavmc-image::Description.options",
+            "plasmavmc-image::Disk.options",
+            "plasmavmc-image::DiskOptions",
+            "plasmavmc-image::Nic.options",
+            "plasmavmc-image::NicOptions",
+            "plasmavmc-image::VmOptions",
+        ],
+    },
+    Feature {
+        id: "migration-bandwidth",
+        level: FeatureLevel::PREVIOUS,
+        summary: "a bandwidth limit for migrations",
+        note: "A node of the previous release ignores it. Unset `plasmavmc.migration_bytes_per_second` before a rollback.",
+        stored: &["plasmavmc-hub::PlasmaConfig.migration_bytes_per_second"],
+    },
     MICROVMS,
     BACKUP_COPIES,
     LOST_DISK_RESTORES,

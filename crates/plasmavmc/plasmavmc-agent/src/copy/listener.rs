@@ -25,7 +25,7 @@ use crate::node::Node;
 const MAX_HANDSHAKES: usize = 64;
 /// Maximum number of connections queued for one listener. A migration opens one connection per disk, all at
 /// once.
-const MAX_QUEUED_CONNECTIONS: usize = 16;
+const MAX_QUEUED_CONNECTIONS: usize = 2 + plasmavmc_core::MAX_VOLUMES_OF_VM;
 const ACCEPT_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(100);
 
 /// A connection and its first message.

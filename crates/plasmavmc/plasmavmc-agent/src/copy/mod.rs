@@ -1,8 +1,10 @@
 //! Code shared by migrations, disk moves and replication: connections between agents, copying a disk's files,
 //! and waiting for the mirror of its active layer.
 
+pub(crate) mod bandwidth;
 pub(crate) mod files;
 pub(crate) mod listener;
+pub(crate) mod mirror_relay;
 pub(crate) mod peer;
 
 use std::io;

@@ -39,7 +39,7 @@ use crate::volumes::VolumeError;
 /// A layer is synced each time this many bytes have been written, so that the final sync is short.
 const SYNC_INTERVAL_BYTES: u64 = 256 << 20;
 /// Maximum number of disks in a run, and also of state files.
-const MAX_FILES: usize = 16;
+const MAX_FILES: usize = 1 + plasmavmc_core::MAX_VOLUMES_OF_VM;
 /// How often an idle replica's files are checked for loss and truncation.
 const INSPECTION_INTERVAL: Duration = Duration::from_secs(10);
 /// Stands in for the checkpoint of a replica that needs a comparison. No source knows this checkpoint, so a source

@@ -47,14 +47,22 @@ impl VmTask {
         let recheck_after = match machine.status().await? {
             RunState::PoweredOff | RunState::Gone => None,
             // Do not list RBD disks needlessly: during a Ceph outage, that would freeze the guest.
-            _ if self.cdrom_delay.is_none() && self.hotplug.is_settled_on_rbd(assignment) => None,
+            _ if self.cdrom_delay.is_none()
+                && self.disk_limits.is_complete()
+                && self.hotplug.is_settled_on_rbd(assignment) =>
+            {
+                None
+            }
             RunState::Running | RunState::Paused(_) => {
                 if let Some(spec) = &assignment.spec {
                     self.cdrom_delay = cdrom::reconcile(&self.node, &mut **machine, spec).await;
                 }
-                self.hotplug
+                let recheck_after = self
+                    .hotplug
                     .reconcile(&self.node, &mut **machine, assignment)
-                    .await?
+                    .await?;
+                self.disk_limits.reconcile(&mut **machine, assignment).await;
+                recheck_after
             }
         };
 

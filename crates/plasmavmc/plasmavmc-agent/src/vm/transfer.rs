@@ -32,10 +32,12 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufWriter, c
 use tokio::net::UnixListener;
 use tokio::time::{sleep, timeout};
 
+use crate::copy::bandwidth::{Bandwidth, Limited};
 use crate::copy::files::Manifest;
 use crate::copy::peer::PeerStream;
 use crate::copy::{
-    self, HANDSHAKE_TIMEOUT, ProgressCallback, ProgressMonitor, read_message, with_timeout, write_message,
+    self, HANDSHAKE_TIMEOUT, ProgressCallback, ProgressMonitor, mirror_relay, read_message, with_timeout,
+    write_message,
 };
 use crate::error::MigrationError;
 use crate::journal::{LiveConfig, TransferStats};
@@ -184,7 +186,11 @@ pub(crate) async fn send(
         handshake.files = Some(Manifest::for_stopped_vm(root)?);
     }
 
-    let connect = || copy::dial(node, &target.node, &target.address, &handshake);
+    let bandwidth = Bandwidth::new(target.max_bytes_per_second);
+    let connect = || async {
+        let stream = copy::dial(node, &target.node, &target.address, &handshake).await?;
+        Ok::<_, MigrationError>(bandwidth.limit(stream))
+    };
     let mut stream = connect().await?;
     let mut sent_bytes = send_all_files(node, &handshake, disks, &mut stream, &report_progress).await?;
     let response = with_timeout(
@@ -233,10 +239,9 @@ pub(crate) async fn send(
 
 /// Relays the next connection from one of QEMU's mirror jobs to the target. It does not matter which job that
 /// is, because the job names its disk inside the relayed NBD stream.
-async fn relay_mirror(mirror_socket: &UnixListener, mut to_target: PeerStream) -> io::Result<()> {
-    let (mut from_qemu, _) = mirror_socket.accept().await?;
-    copy_bidirectional(&mut from_qemu, &mut to_target).await?;
-    Ok(())
+async fn relay_mirror(mirror_socket: &UnixListener, to_target: Limited<PeerStream>) -> io::Result<()> {
+    let (from_qemu, _) = mirror_socket.accept().await?;
+    mirror_relay::relay(from_qemu, to_target, mirror_relay::RESPONSE_TIMEOUT).await
 }
 
 /// Sends the files of every manifest in the handshake: first the VM's own, then those of each volume. Returns
@@ -245,7 +250,7 @@ async fn send_all_files(
     node: &Node,
     handshake: &Handshake,
     disks: &LocalDisks,
-    stream: &mut PeerStream,
+    stream: &mut Limited<PeerStream>,
     report_progress: ProgressCallback<'_>,
 ) -> Result<u64, MigrationError> {
     let mut manifests = Vec::new();
@@ -271,7 +276,7 @@ async fn send_all_files(
 async fn send_files(
     files: &Manifest,
     disk: &LayeredDisk,
-    stream: &mut PeerStream,
+    stream: &mut Limited<PeerStream>,
     report_progress: ProgressCallback<'_>,
 ) -> Result<u64, MigrationError> {
     let response = with_timeout(
@@ -313,7 +318,7 @@ async fn run_with_relays<T>(relays: FuturesUnordered<impl Future>, work: impl Fu
 async fn send_guest_state(
     node: &Node,
     machine: &mut dyn Machine,
-    stream: PeerStream,
+    stream: Limited<PeerStream>,
     report_progress: ProgressCallback<'_>,
 ) -> Result<TransferStats, MigrationError> {
     let (mut reader, mut writer) = split(stream);

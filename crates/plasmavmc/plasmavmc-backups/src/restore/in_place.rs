@@ -154,6 +154,7 @@ impl RestoreRequest<'_> {
             stopped
         };
         held_vm.hold = Some(hold);
+        held_vm.renew_generation_id();
         change.guards.extend(admission.guards);
         change.guards.extend(jobs.guards);
         let committed = store.change_desired(&view.record, &held_vm, change).await?;

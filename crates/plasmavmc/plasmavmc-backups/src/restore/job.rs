@@ -160,8 +160,10 @@ async fn restored_record(
     view: &VmView,
     backup: &Manifest,
 ) -> Result<(VmRecord, WriteSet), ApiError> {
-    let config = Metadata::from_manifest(backup)?.config()?;
+    let metadata = Metadata::from_manifest(backup)?;
+    let config = metadata.config()?;
     let before = &view.record.value;
+    let disk_options = volumes::restored_disk_options(before, &metadata, &config, &task.volumes);
     if task.replaces_lost_disks {
         // Only the disks were lost, so the VM keeps its present settings.
         return Ok((
@@ -178,6 +180,7 @@ async fn restored_record(
             &in_place::with_root_disk_size(config, root_bytes),
         )
         .await?;
+        vm.disk_options = disk_options;
         if let Some(saved) = &task.identity {
             let identity_writes =
                 Box::pin(identity::restore(&job.app, &job.scope(), view, &mut vm, saved)).await?;
@@ -189,6 +192,7 @@ async fn restored_record(
     // A new VM already has the backup's settings, except for deletion protection. It was created without
     // that, so that a failed restore could delete it.
     let mut vm = DesiredState::current(before).apply_to(before);
+    vm.disk_options = disk_options;
     vm.settings.deletion_protection |= config.settings.deletion_protection;
     let change = match &task.identity {
         Some(saved) => identity::restore_serials(job.store(), &mut vm, saved).await?,

@@ -382,6 +382,7 @@ pub async fn plan(
         value: DesiredState::power_change(&vm.value, Desired::Stopped, forced).apply_to(&vm.value),
         revision: vm.revision,
     };
+    held.value.renew_generation_id();
     held.value.hold = Some(StartHold {
         id: job.id,
         reason: format!("being restored from backup {}", job.backup),

@@ -34,8 +34,8 @@ use crate::metadata::{Metadata, ROOT_FILE};
 use crate::name::parse_name;
 use crate::{Backups, jobs};
 
-/// Restored disks are rounded up to a whole number of MiB.
-const DISK_SIZE_UNIT_BYTES: u64 = 1 << 20;
+/// Restored disks are rounded up to a whole number of sectors.
+const DISK_SIZE_UNIT_BYTES: u64 = 512;
 
 /// Validates a restore request and queues its job.
 pub async fn request(

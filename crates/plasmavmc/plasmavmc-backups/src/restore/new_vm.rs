@@ -12,6 +12,7 @@ use hearth_types::{Labels, Name};
 use plasmavmc_client::backups::{BackupJob, BackupRestore};
 use plasmavmc_client::nics::NicCreate;
 use plasmavmc_client::settings::VmConfig;
+use plasmavmc_core::MIN_VOLUME_BYTES;
 use plasmavmc_core::nic::MacAddress;
 use plasmavmc_core::{DEFAULT_GROUP, StorageClass};
 use plasmavmc_store::jobs::backup::{Purpose, RestoredVolume};
@@ -107,7 +108,13 @@ impl RestoreRequest<'_> {
                 config.volume_class = Some(root_class.as_str().to_owned());
             }
         }
-        config.disk_bytes = self.root_bytes.next_multiple_of(DISK_SIZE_UNIT_BYTES);
+        config.disk_bytes = self
+            .root_bytes
+            .next_multiple_of(DISK_SIZE_UNIT_BYTES)
+            .max(MIN_VOLUME_BYTES);
+        config.exact_disk_sizes = true;
+        // The job applies these once the VM has its volumes.
+        config.disks.clear();
         config.name = name.to_string();
         config.image = String::new();
         config.boot_volume = None;

@@ -9,23 +9,26 @@ use std::collections::BTreeSet;
 use hearth_service::error::ApiError;
 use hearth_types::{Labels, Name};
 use plasmavmc_client::backups::BackupRestore;
+use plasmavmc_client::disks::DiskOptions;
 use plasmavmc_client::settings::VmConfig;
-use plasmavmc_core::{Desired, MAX_VOLUMES_OF_VM, StorageClass, Volume, VolumeRequestError};
+use plasmavmc_core::{Desired, StorageClass, Volume};
 use plasmavmc_store::WriteSet;
 use plasmavmc_store::db::codec::VERSION;
 use plasmavmc_store::jobs::backup::RestoredVolume;
 use plasmavmc_store::records::{VmRecord, VmVolume, VolumeRecord};
 use plasmavmc_store::time::now_ms;
+use plasmavmc_store::vm::disk_list::stored_options;
 use plasmavmc_store::volume::VolumeChange;
 use plasmavmc_vms::error::{precondition, volume_error};
 use plasmavmc_vms::placement::pools;
+use plasmavmc_vms::vm::disk_list::check_volume_count;
 use plasmavmc_vms::volume::actions::check_attachable;
 use plasmavmc_vms::volume::capacity::{choose_reconciler_node, claim_on_named_node, quota_after_adding};
 use plasmavmc_vms::volume::{new_volume_id, next_vm_generation};
 
 use super::{DISK_SIZE_UNIT_BYTES, RestoreRequest};
 use crate::jobs::context::Job;
-use crate::metadata::{SavedVolume, VOLUME_PREFIX};
+use crate::metadata::{Metadata, SavedVolume, VOLUME_PREFIX};
 use crate::name::parse_name;
 
 /// Limit on the alternative names that are tried for a volume whose original name is taken.
@@ -89,6 +92,15 @@ fn has_local_root_disk(config: &VmConfig) -> bool {
     config.volume_class.is_none()
 }
 
+/// Returns the names for a restored volume whose own name is taken: `VM-NAME`, `VM-NAME-2` and so on.
+fn alternative_names(vm: &Name, name: &Name) -> impl Iterator<Item = String> + use<> {
+    let prefixed = format!("{vm}-{name}");
+    // The prefix is cut so that the number fits into a name's 63 characters.
+    let shortened = format!("{prefixed:.60}");
+    let numbered = (2..MAX_NAME_ATTEMPTS).map(move |number| format!("{shortened}-{number}"));
+    [prefixed].into_iter().chain(numbered)
+}
+
 /// Plans to overwrite an `attached` volume with the backup's `file`.
 fn plan_overwrite(attached: &VmVolume, file: String) -> RestoredVolume {
     RestoredVolume {
@@ -128,7 +140,8 @@ impl RestoreRequest<'_> {
             };
             let counterpart = self
                 .metadata
-                .find_counterpart(saved.name.as_str(), size_bytes, &unmatched);
+                .find_counterpart(saved.name.as_str(), size_bytes, &unmatched)
+                .or_else(|| self.find_earlier_copy(vm, &saved.name, size_bytes, &unmatched));
             let volume = if let Some(index) = counterpart {
                 plan_overwrite(unmatched.remove(index), file)
             } else {
@@ -161,9 +174,12 @@ impl RestoreRequest<'_> {
 
         let new_volume_count = planned.iter().filter(|volume| volume.created_by_job).count();
         let attached_count = attached.iter().filter(|volume| !volume.boot).count();
-        if attached_count + new_volume_count > MAX_VOLUMES_OF_VM {
-            return Err(volume_error(&VolumeRequestError::TooMany));
-        }
+        check_volume_count(
+            self.scope,
+            &self.config.hypervisor,
+            attached_count + new_volume_count,
+        )
+        .await?;
         warnings.extend(unmatched.iter().map(|volume| {
             format!(
                 "volume `{}` is not in the backup, and stays attached as it is",
@@ -171,6 +187,28 @@ impl RestoreRequest<'_> {
             )
         }));
         Ok(planned)
+    }
+
+    /// Returns the index of the one among `volumes` that an earlier restore has made from the saved volume
+    /// `name`. A copy beside its original has another serial number, and one of the alternative names.
+    fn find_earlier_copy(
+        &self,
+        vm: &Name,
+        name: &Name,
+        size_bytes: u64,
+        volumes: &[&VmVolume],
+    ) -> Option<usize> {
+        let is_in_backup = |volume: &VmVolume| {
+            self.metadata.volumes.iter().any(|saved| {
+                let serial = self.metadata.serial_of(saved.name.as_str());
+                saved.name == volume.name || serial == Some(&volume.guest_serial())
+            })
+        };
+        alternative_names(vm, name).find_map(|candidate| {
+            volumes.iter().position(|volume| {
+                volume.name.as_str() == candidate && volume.size_bytes >= size_bytes && !is_in_backup(volume)
+            })
+        })
     }
 
     /// Mounts each restored volume of a container where its original was mounted.
@@ -310,10 +348,7 @@ impl RestoreRequest<'_> {
         if !super::boot_test::is_test_name(vm) {
             candidates.push(original_name.to_string());
         }
-        let prefixed = format!("{vm}-{original_name}");
-        candidates.push(prefixed.clone());
-        // The prefix is cut so that the number fits into a name's 63 characters.
-        candidates.extend((2..MAX_NAME_ATTEMPTS).map(|number| format!("{prefixed:.60}-{number}")));
+        candidates.extend(alternative_names(vm, original_name));
 
         for name in candidates {
             if let Ok(name) = parse_name(&name)
@@ -349,6 +384,29 @@ impl RestoreRequest<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns the disk options that `vm` has after the restore. Each `restored` volume gets those of its original.
+pub(super) fn restored_disk_options(
+    vm: &VmRecord,
+    metadata: &Metadata,
+    config: &VmConfig,
+    restored: &[RestoredVolume],
+) -> Vec<DiskOptions> {
+    let saved_options = |position: usize| config.disks.get(position).copied().unwrap_or_default();
+    let saved_position = |volume: &VmVolume| {
+        let file = &restored.iter().find(|restored| restored.id == volume.id)?.file;
+        let mut saved_volumes = metadata.volumes.iter().filter(|saved| !saved.boot);
+        let index = saved_volumes.position(|saved| *file == format!("{VOLUME_PREFIX}{}", saved.name))?;
+        Some(index + 1)
+    };
+    let of_volumes = vm
+        .further_disks()
+        .map(|(position, volume)| match saved_position(volume) {
+            Some(saved) => saved_options(saved),
+            None => vm.options_of_disk(position),
+        });
+    stored_options([saved_options(0)].into_iter().chain(of_volumes))
 }
 
 /// Creates a new volume attached to the job's VM, unless an earlier attempt has already done so.

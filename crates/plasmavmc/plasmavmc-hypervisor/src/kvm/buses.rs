@@ -7,6 +7,7 @@
 use serde_json::{Value, json};
 
 use super::machine::KvmMachine;
+use super::profile::{IOTHREAD, Profile};
 use super::volumes::device_name;
 use crate::{DiskBus, DiskId, Hardware, HypervisorError};
 
@@ -34,20 +35,27 @@ const SCSI_CONTROLLERS: [ScsiController; 2] = [
 const AHCI_PORTS: usize = 6;
 
 /// Returns the `-device` values for the controllers that a guest needs in addition to the board's own.
-pub(super) fn controllers(hardware: &Hardware) -> Vec<String> {
+pub(super) fn controllers(hardware: &Hardware, profile: &Profile) -> Vec<String> {
     let mut devices = Vec::new();
     for scsi in SCSI_CONTROLLERS {
-        if hardware.root_bus == scsi.bus || hardware.volume_buses.contains(&scsi.bus) {
-            devices.push(format!(
-                "{},id={},bus=pcie.0,addr={}",
-                scsi.driver, scsi.id, scsi.pci_address
-            ));
+        if hardware.root_bus != scsi.bus && !hardware.volume_buses.contains(&scsi.bus) {
+            continue;
         }
+        let mut device = format!(
+            "{},id={},bus=pcie.0,addr={}",
+            scsi.driver, scsi.id, scsi.pci_address
+        );
+        // QEMU has I/O threads only for virtio devices.
+        if scsi.bus == DiskBus::Scsi && profile.iothread {
+            device += &format!(",iothread={IOTHREAD}");
+        }
+        devices.push(device);
     }
     if hardware.volume_buses.contains(&DiskBus::Sata) {
-        // Two controllers for volumes, at 0x1f.4 and 0x1f.5. They come after the board's controller at
-        // 0x1f.2, so that the root disk stays the guest's first disk.
-        for number in [0, 1] {
+        // The controllers for volumes start at 0x1f.4. They come after the board's controller at 0x1f.2, so
+        // that the root disk stays the guest's first disk.
+        let count = if profile.guest.extra_ports { 4 } else { 2 };
+        for number in 0..count {
             let function = 4 + number;
             devices.push(format!(
                 "ich9-ahci,id=sata{number},bus=pcie.0,addr=0x1f.{function}"
@@ -122,7 +130,7 @@ impl KvmMachine {
     /// Whether the volume is a SCSI disk of a paused guest, and so must not be unplugged yet. QEMU removes a
     /// SCSI disk without asking the guest, and a paused guest cannot have unmounted it.
     pub(super) async fn must_keep_scsi_disk(&mut self, id: &DiskId) -> Result<bool, HypervisorError> {
-        if controllers(&self.spec().hardware).is_empty() {
+        if controllers(&self.spec().hardware, self.profile()).is_empty() {
             return Ok(false);
         }
         let status = self.qmp_command("query-status", json!({})).await?;

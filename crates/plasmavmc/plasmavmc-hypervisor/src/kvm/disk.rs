@@ -148,6 +148,7 @@ pub(crate) async fn ensure_overlay(disk: &DiskSpec, target: &Path) -> Result<(),
     let options = ["create", "-q", "-f", "qcow2"];
     let mut args = options.map(OsStr::new).to_vec();
     if let Some(image) = disk.base() {
+        args.extend(super::layers::overlay_options().iter().map(OsStr::new));
         args.extend(["-F", disk.format.as_str(), "-b"].map(OsStr::new));
         args.push(image.as_os_str());
     }

@@ -87,15 +87,22 @@ fn node_names(node: &Value) -> Vec<&str> {
         .collect()
 }
 
+/// Returns the disk of an entry of `query-blockstats`: a volume, or `Some(None)` for the root disk. Returns
+/// `None` for any other drive.
+pub(super) fn disk_of_device(device: &Value) -> Option<Option<DiskId>> {
+    let nodes = node_names(device);
+    let volume = nodes.iter().find_map(|name| Some(parse_node_name(name)?.0));
+    let is_root = nodes.iter().any(|name| counter(name, ROOT).is_some());
+    (volume.is_some() || is_root).then_some(volume)
+}
+
 fn find_faults(devices: &Value, events: &BlockEvents, counts: &mut FailureCounts) -> Vec<DiskFault> {
     let mut faults = Vec::new();
     for device in devices.as_array().into_iter().flatten() {
-        let nodes = node_names(device);
-        let volume = nodes.iter().find_map(|name| Some(parse_node_name(name)?.0));
-        let is_root = nodes.iter().any(|name| counter(name, ROOT).is_some());
-        if volume.is_none() && !is_root {
+        let Some(volume) = disk_of_device(device) else {
             continue;
-        }
+        };
+        let nodes = node_names(device);
         let failures = FAILURE_COUNTERS
             .iter()
             .filter_map(|name| device["stats"][name].as_u64())

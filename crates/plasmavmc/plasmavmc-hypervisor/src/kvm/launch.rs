@@ -27,7 +27,7 @@ const CRASH_LOG: &str = "qemu-crash.log";
 /// How many disks each disk counts as in the memory limit, if QEMU was started without small caches for its
 /// snapshot layers. Each of up to 48 layers can then have a 32 MiB cache, which QEMU cannot shrink while it
 /// runs.
-const UNBOUNDED_CACHES_FACTOR: usize = 11;
+const UNBOUNDED_CACHES_FACTOR: usize = 5;
 
 /// Saves the stderr of a crashed process, which the next process would overwrite.
 pub(super) fn save_crash_log(dir: &Path) -> Result<(), HypervisorError> {

@@ -419,6 +419,13 @@ impl Machine for KvmMachine {
         Box::pin(self.grow_disk(id, size_bytes))
     }
 
+    fn limit_disks<'a>(
+        &'a mut self,
+        limits: &'a BTreeMap<Option<DiskId>, crate::DiskLimits>,
+    ) -> BoxFuture<'a, Result<bool, HypervisorError>> {
+        Box::pin(self.throttle_disks(limits))
+    }
+
     fn start_copy<'a>(
         &'a mut self,
         id: &'a DiskId,

@@ -32,6 +32,8 @@ const MIRROR_OUT_SOCKET: &str = "disk-out.sock";
 pub(super) const MIRROR_IN_SOCKET: &str = "disk-in.sock";
 /// The prefix of a mirror job's ID, which is also the name of the block node that the job writes to.
 const MIRROR_PREFIX: &str = "mirror";
+/// A guest's write completes only once the target has it too. The guest therefore cannot outrun the mirror.
+pub(super) const COPY_MODE: &str = "write-blocking";
 /// How long the guest may stay paused while its last writes are copied.
 const FINAL_SYNC_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -78,12 +80,13 @@ impl Mirrors for KvmMachine {
                 let source = self.active_name(disk.as_ref()).await?;
                 let export = disk_name(disk.as_ref());
                 let target = json!({
-                                    "driver": "nbd", "node-name": name, "export": export,
-                                    "server": { "type": "unix", "path": MIRROR_OUT_SOCKET },
+                    "driver": "nbd", "node-name": name, "export": export,
+                    "server": { "type": "unix", "path": MIRROR_OUT_SOCKET },
                 });
                 self.qmp_command("blockdev-add", target).await?;
                 let job = json!({
-                                    "job-id": name, "device": source, "target": name, "sync": "top", "auto-dismiss": false,
+                    "job-id": name, "device": source, "target": name, "sync": "top", "copy-mode": COPY_MODE,
+                    "auto-dismiss": false,
                 });
                 self.qmp_command("blockdev-mirror", job).await?;
             }

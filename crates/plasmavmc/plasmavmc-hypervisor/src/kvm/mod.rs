@@ -41,6 +41,7 @@ mod resize;
 pub(crate) mod sandbox;
 mod settings;
 pub mod state_files;
+mod throttle;
 mod tpm;
 pub mod volume_file;
 pub(crate) mod volumes;

@@ -3,6 +3,8 @@
 //! The ports are read from QEMU's object tree, because `query-pci` shows nothing behind a port until the
 //! firmware has numbered its bus.
 
+use std::ops::Range;
+
 use serde_json::json;
 
 use super::machine::KvmMachine;
@@ -11,9 +13,14 @@ use crate::HypervisorError;
 /// Number of PCIe root ports. Those that are unused at start are available for hot-plug.
 pub(super) const ROOT_PORTS: usize = 16;
 
+/// Number of volumes that start on those ports. Further volumes use the extra ports.
+pub(super) const BASIC_VOLUME_PORTS: usize = 8;
+/// The numbers of the extra ports, which only volumes use. The number before them is for rescue mode.
+pub(super) const EXTRA_PORTS: Range<usize> = ROOT_PORTS + 1..ROOT_PORTS + 17;
+
 const DEVICES_QOM_PATH: &str = "/machine/peripheral";
 
-/// Returns the names of all ports in ascending order.
+/// Returns the names of the ports that every guest has, in ascending order.
 pub(super) fn all() -> impl DoubleEndedIterator<Item = String> {
     (0..ROOT_PORTS).map(|port| format!("rp{port}"))
 }

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 
 use super::address_space;
 use super::host::{cpu_model, features};
+use super::ports::BASIC_VOLUME_PORTS;
 use super::sandbox::Cgroup;
 use crate::{Firmware, HostInfo, HypervisorError, MachineSpec};
 
@@ -48,6 +49,12 @@ pub(crate) struct GuestProfile {
     pub(super) address_bits: Option<u32>,
     /// Whether the guest was started on a host that gives Windows guests no Hyper-V enlightenments.
     pub(super) no_hyper_v: bool,
+    /// Whether the guest has the ports for more than [`BASIC_VOLUME_PORTS`] volumes. They slow the boot down,
+    /// so only a guest that starts with so many volumes gets them.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(super) extra_ports: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) generation_id: Option<String>,
 }
 
 /// The options that a QEMU process was started with.
@@ -131,6 +138,8 @@ impl GuestProfile {
             padded_memory: needs_padding(spec, host),
             address_bits: address_bits(spec, host),
             no_hyper_v: !host.has_feature(features::HYPER_V),
+            extra_ports: spec.volumes.len() > BASIC_VOLUME_PORTS,
+            generation_id: spec.hardware.generation_id.clone(),
         }
     }
 

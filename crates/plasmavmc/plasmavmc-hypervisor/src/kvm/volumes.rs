@@ -147,8 +147,17 @@ impl KvmMachine {
         if let Some(port) = self.free_scsi_port(plugged).await? {
             return Ok(port);
         }
-        let free = self.first_free_port(ports::all().collect()).await?;
-        free.ok_or_else(|| HypervisorError::Monitor("the guest has no free port for another disk".to_owned()))
+        let mut candidates = Vec::new();
+        // The extra ports come first, because NICs cannot use them.
+        if self.profile().guest.extra_ports {
+            candidates.extend(ports::EXTRA_PORTS.map(|port| format!("rp{port}")));
+        }
+        candidates.extend(ports::all());
+        let free = self.first_free_port(candidates).await?;
+        free.ok_or_else(|| {
+            let message = "the guest has no free port for another disk; it gets more with `hearth vm reboot`";
+            HypervisorError::Monitor(message.to_owned())
+        })
     }
 
     /// Opens a volume's block node without giving the guest a device, and adjusts QEMU's cgroup limits.

@@ -6,12 +6,16 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-use super::{Bus, Description, Disk, Model, Nic, text};
+use super::{Bus, Description, Disk, DiskOptions, Model, Nic, NicOptions, text};
 use crate::bytes::printable;
 use crate::detect::DiskFormat;
 
 const MAX_DEVICES: usize = 64;
 const MAX_WARNINGS: usize = 100;
+/// The most names in one warning about unknown settings.
+const MAX_LISTED_SETTINGS: usize = 8;
+const MAX_NOTES_BYTES: usize = 8 << 10;
+const MAX_TAGS: usize = 64;
 const MAX_DISK_NAME_BYTES: usize = 32;
 /// The size of a disk whose size will be taken from its file.
 pub(super) const UNKNOWN_SIZE: u64 = 0;
@@ -48,6 +52,35 @@ impl Definition {
     /// Warns that a setting or device is not carried over to the imported VM.
     pub(super) fn warn_dropped(&mut self, item: impl Display) {
         self.warn(&format!("not kept: {item}"));
+    }
+
+    /// Warns about settings that the reader has not used. It names them only, because values may be secret.
+    pub(super) fn warn_unused<'a>(&mut self, names: impl IntoIterator<Item = &'a str>) {
+        let names = Vec::from_iter(names.into_iter().map(|name| format!("`{name:.40}`")));
+        for chunk in names.chunks(MAX_LISTED_SETTINGS) {
+            self.warn_dropped(chunk.join(", "));
+        }
+    }
+
+    pub(super) fn warn_chipset(&mut self, source_chipset: &str) {
+        self.warn(&format!("the chipset changes from {source_chipset} to q35"));
+    }
+
+    pub(super) fn set_notes(&mut self, notes: &str) {
+        let is_allowed = |c: &char| !c.is_control() || "\t\n".contains(*c);
+        let mut notes = String::from_iter(notes.trim().chars().filter(is_allowed));
+        if notes.len() > MAX_NOTES_BYTES {
+            notes.truncate(notes.floor_char_boundary(MAX_NOTES_BYTES));
+            self.warn_dropped("the notes beyond their first 8 KiB");
+        }
+        self.vm.options.notes = notes;
+    }
+
+    pub(super) fn add_tag(&mut self, tag: &str) {
+        if self.vm.options.tags.len() == MAX_TAGS {
+            return self.warn_dropped(format!("the tags beyond the first {MAX_TAGS}"));
+        }
+        self.vm.options.tags.push(printable(tag));
     }
 
     /// Records the file that holds the disk or firmware state called `name`.
@@ -88,6 +121,7 @@ impl Definition {
         bus: Bus,
         serial: Option<&str>,
         size_bytes: u64,
+        options: DiskOptions,
     ) -> Result<(), String> {
         if self.vm.disks.iter().any(|disk| disk.name == name) {
             return Err(format!("it has two disks named `{name}`"));
@@ -102,16 +136,30 @@ impl Definition {
             bus,
             serial: serial.map(printable),
             size_bytes,
+            options,
         });
         Ok(())
     }
 
-    /// Makes the first disk named in `order` the root disk by moving it to the front. Names that are not
-    /// disks are skipped.
+    /// Gives the disks named in `order` their boot indexes, and makes the first one the root disk by moving it
+    /// to the front. Names that are not disks are skipped. If no disk is named, the firmware sees all of them.
     pub(super) fn apply_boot_order<'a>(&mut self, order: impl IntoIterator<Item = &'a str>) {
         let disks = &mut self.vm.disks;
-        let find_disk = |name: &str| disks.iter().position(|disk| disk.name == name.trim());
-        let Some(index) = order.into_iter().find_map(find_disk) else {
+        let mut positions = Vec::new();
+        for name in order {
+            let position = disks.iter().position(|disk| disk.name == name.trim());
+            positions.extend(position.filter(|position| !positions.contains(position)));
+        }
+        if positions.is_empty() {
+            positions.extend(0..disks.len());
+        }
+        // A single boot disk needs no index.
+        if positions.len() > 1 {
+            for (&position, boot_index) in positions.iter().zip(1..) {
+                disks[position].options.boot_index = Some(boot_index);
+            }
+        }
+        let Some(&index) = positions.first() else {
             return;
         };
         // This moves the boot disk to the front, and keeps the order of the others.
@@ -123,6 +171,13 @@ impl Definition {
             );
             self.warn(&warning);
         }
+    }
+
+    /// Like [`Self::apply_boot_order`], for a firmware that sees every disk: the others follow those in `first`.
+    pub(super) fn boot_first<'a>(&mut self, first: impl IntoIterator<Item = &'a str>) {
+        let mut order = Vec::from_iter(first.into_iter().map(str::to_owned));
+        order.extend(self.vm.disks.iter().map(|disk| disk.name.clone()));
+        self.apply_boot_order(order.iter().map(String::as_str));
     }
 
     /// Adds a CD-ROM drive. The CD in it, if any, is not imported and causes a warning.
@@ -139,6 +194,7 @@ impl Definition {
         model: &str,
         mac: Option<&str>,
         network: &str,
+        options: NicOptions,
     ) -> Result<(), String> {
         if self.vm.nics.len() == MAX_DEVICES {
             return Err(format!("it has more than {MAX_DEVICES} NICs"));
@@ -165,6 +221,7 @@ impl Definition {
             model,
             mac,
             network: printable(network),
+            options,
         });
         Ok(())
     }

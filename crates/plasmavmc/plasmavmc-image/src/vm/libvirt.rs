@@ -7,13 +7,34 @@ use roxmltree::Node;
 
 use super::definition::UNKNOWN_SIZE;
 use super::xml::{self, attribute, child, child_attribute, elements, field};
-use super::{Bus, Definition, TPM_STATE, UEFI_VARIABLES, text};
+use super::{Bus, Definition, DiskOptions, NicOptions, TPM_STATE, UEFI_VARIABLES, text};
+use crate::bytes::printable;
 use crate::detect::DiskFormat;
 
 /// Elements that cause no "not kept" warning. They are parsed elsewhere, only concern the source host, or
 /// request something that every Hearth VM has.
-const IGNORED_ELEMENTS: &str = "name uuid hwuuid genid title description metadata memory currentMemory vcpu os features clock devices pm resource \
+const IGNORED_ELEMENTS: &str = "name uuid hwuuid genid title description metadata memory currentMemory vcpu cpu os features clock devices pm resource \
     seclabel on_poweroff on_reboot on_crash emulator controller console input graphics video audio memballoon rng watchdog panic";
+/// For each element, its children that are read, only concern the source host, or request something that every
+/// Hearth VM has. Any other child causes a warning.
+const KNOWN_CHILDREN: [(&str, &str); 7] = [
+    (
+        "os",
+        "type loader nvram firmware boot bootmenu kernel initrd cmdline",
+    ),
+    ("features", "acpi apic pae vmport smm hyperv"),
+    ("cpu", "model vendor topology"),
+    (
+        "disk",
+        "driver source target address alias backingStore boot serial iotune encryption auth",
+    ),
+    ("iotune", "total_bytes_sec total_iops_sec group_name"),
+    (
+        "interface",
+        "mac source target model driver address alias rom vlan bandwidth mtu",
+    ),
+    ("bandwidth", "inbound outbound"),
+];
 const MAX_DEVICES: usize = 1024;
 
 pub(super) fn parse(text: &str) -> Result<Definition, String> {
@@ -50,8 +71,43 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
 
     let os = child(domain, "os").ok_or("it has no <os>")?;
     parse_firmware(&mut definition, os)?;
+    let machine = child_attribute(os, "type", "machine").unwrap_or("pc");
+    if !machine.contains("q35") {
+        definition.warn_chipset("i440fx");
+    }
+    // An empty `<genid/>` asks libvirt for a new ID.
+    let generation_id = child_text("genid").filter(|id| !id.is_empty());
+    definition.vm.options.generation_id = generation_id.map(text::normalize_uuid).transpose()?;
+    let notes = Vec::from_iter(["title", "description"].into_iter().filter_map(child_text));
+    definition.set_notes(&notes.join("\n\n"));
+    if let Some(cpu) = child(domain, "cpu") {
+        parse_cpu(&mut definition, cpu);
+    }
+    for section in ["os", "features"]
+        .into_iter()
+        .filter_map(|name| child(domain, name))
+    {
+        warn_unknown_children(
+            &mut definition,
+            section,
+            &format!("<{}>", section.tag_name().name()),
+        );
+    }
     add_devices(&mut definition, domain, domain_uuid.as_deref())?;
     Ok(definition)
+}
+
+fn parse_cpu(definition: &mut Definition, cpu: Node<'_, '_>) {
+    // The modes `host-passthrough`, `host-model` and `maximum` ask for as much of the host's CPU as possible.
+    let model = match attribute(cpu, "mode").unwrap_or("custom") {
+        "custom" => field(cpu, "model"),
+        _ => None,
+    };
+    definition.vm.options.cpu_model = model.map(printable);
+    if let Some(sockets) = child_attribute(cpu, "topology", "sockets").filter(|sockets| *sockets != "1") {
+        definition.warn_dropped(format!("the {sockets:.10} sockets; all CPUs become cores of one"));
+    }
+    warn_unknown_children(definition, cpu, "<cpu>");
 }
 
 /// Recognises Windows by its Hyper-V enlightenments, or by the `<libosinfo:os>` element in the metadata.
@@ -104,7 +160,6 @@ fn has_offset_from_utc(clock: Node<'_, '_>) -> bool {
 /// Whether an element asks only for what a Hearth VM has by default, or is one of [`IGNORED_ELEMENTS`].
 fn needs_no_warning(node: Node<'_, '_>) -> bool {
     match node.tag_name().name() {
-        "cpu" => attribute(node, "mode").is_some_and(|mode| mode.starts_with("host-")),
         "serial" => attribute(node, "type") == Some("pty"),
         "channel" => child_attribute(node, "target", "name") == Some("org.qemu.guest_agent.0"),
         name => IGNORED_ELEMENTS.split(' ').any(|ignored| ignored == name),
@@ -242,12 +297,13 @@ fn add_disk(
         }
     };
     definition.add_file(name, source_location(disk).unwrap_or(name), format);
-    warn_dropped_options(
-        definition,
-        disk,
-        name,
-        &["readonly", "shareable", "iotune", "wwn", "blockio"],
-    );
+    warn_unknown_children(definition, disk, name);
+    let mut options = DiskOptions::default();
+    if let Some(limits) = child(disk, "iotune") {
+        options.max_iops = text::parse_limit(field(limits, "total_iops_sec"))?;
+        options.max_bytes_per_second = text::parse_limit(field(limits, "total_bytes_sec"))?;
+        warn_unknown_children(definition, limits, name);
+    }
 
     // Without an explicit bus, the prefix of the target name decides.
     let mut controller = match child_attribute(disk, "target", "bus") {
@@ -269,7 +325,7 @@ fn add_disk(
         }
     }
     let bus = definition.map_bus(name, controller, Bus::Scsi);
-    definition.add_disk(name, bus, serial.as_deref(), UNKNOWN_SIZE)
+    definition.add_disk(name, bus, serial.as_deref(), UNKNOWN_SIZE, options)
 }
 
 /// Returns the model of the SCSI controller with this index.
@@ -282,11 +338,19 @@ fn scsi_controller_model<'a>(devices: Node<'a, '_>, index: &str) -> &'a str {
         .unwrap_or("lsilogic")
 }
 
-/// Warns about each of `options` that the device called `name` has as a child element.
-fn warn_dropped_options(definition: &mut Definition, device: Node<'_, '_>, name: &str, options: &[&str]) {
-    for option in options {
-        if child(device, option).is_some() {
-            definition.warn_dropped(format!("<{option}> of {name}"));
+/// Warns about each child of `node` that is not in [`KNOWN_CHILDREN`]. `owner` names the node in the warning.
+fn warn_unknown_children(definition: &mut Definition, node: Node<'_, '_>, owner: &str) {
+    let entry = KNOWN_CHILDREN
+        .iter()
+        .find(|(parent, _)| *parent == node.tag_name().name());
+    let known = entry.map_or("", |(_, children)| children);
+    for name in node
+        .children()
+        .filter(Node::is_element)
+        .map(|node| node.tag_name().name())
+    {
+        if !known.split(' ').any(|known| known == name) {
+            definition.warn_dropped(format!("<{name}> of {owner}"));
         }
     }
 }
@@ -322,8 +386,22 @@ fn add_nic(definition: &mut Definition, nic: Node<'_, '_>) -> Result<(), String>
     network_parts.extend(elements(nic, "tag").filter_map(|tag| attribute(tag, "id")));
     let network = network_parts.join(".");
 
-    warn_dropped_options(definition, nic, &name, &["bandwidth", "filterref", "mtu", "link"]);
+    warn_unknown_children(definition, nic, &name);
+    let mut options = NicOptions {
+        mtu: text::parse_limit(child_attribute(nic, "mtu", "size"))?,
+        ..NicOptions::default()
+    };
+    if let Some(bandwidth) = child(nic, "bandwidth") {
+        let bits_per_second = |direction| -> Result<Option<u64>, String> {
+            let kib_per_second: Option<u32> =
+                text::parse_limit(child_attribute(bandwidth, direction, "average"))?;
+            Ok(kib_per_second.map(|kib| u64::from(kib) * 1024 * 8))
+        };
+        options.ingress_bits_per_second = bits_per_second("inbound")?;
+        options.egress_bits_per_second = bits_per_second("outbound")?;
+        warn_unknown_children(definition, bandwidth, &name);
+    }
     let model = child_attribute(nic, "model", "type").unwrap_or("rtl8139");
     let mac = child_attribute(nic, "mac", "address");
-    definition.add_nic(&name, model, mac, &network)
+    definition.add_nic(&name, model, mac, &network, options)
 }

@@ -17,6 +17,7 @@ mod resource_type;
 mod source;
 pub(crate) mod stream;
 pub(crate) mod text;
+pub(crate) mod vagrant;
 mod vma;
 mod vmdk_writer;
 mod vmx;
@@ -59,6 +60,47 @@ pub struct Description {
     pub tpm_state_bytes: u64,
     /// Messages about settings and devices that the import drops or changes.
     pub warnings: Vec<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub options: VmOptions,
+}
+
+/// Released builds refuse a description with fields that they do not know, so unset options are left out.
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// The settings of a VM that only some formats have.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct VmOptions {
+    /// One of QEMU's CPU models, an x86-64 level, or `host`.
+    pub cpu_model: Option<String>,
+    /// The VM generation ID, in the byte order of QEMU's `vmgenid`.
+    pub generation_id: Option<String>,
+    pub deletion_protection: bool,
+    pub start_order: Option<u32>,
+    pub start_delay_s: Option<u32>,
+    pub shutdown_timeout_s: Option<u32>,
+    pub tags: Vec<String>,
+    pub notes: String,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct DiskOptions {
+    /// The disk's place in the boot order, from 1. The firmware does not see a further disk that has none.
+    pub boot_index: Option<u8>,
+    pub max_iops: Option<u32>,
+    pub max_bytes_per_second: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct NicOptions {
+    pub mtu: Option<u16>,
+    /// The limit on traffic to the guest.
+    pub ingress_bits_per_second: Option<u64>,
+    pub egress_bits_per_second: Option<u64>,
 }
 
 /// A disk of a VM.
@@ -70,6 +112,8 @@ pub struct Disk {
     /// The serial number that the guest sees.
     pub serial: Option<String>,
     pub size_bytes: u64,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub options: DiskOptions,
 }
 
 /// A network card of a VM.
@@ -81,6 +125,8 @@ pub struct Nic {
     pub mac: Option<String>,
     /// The bridge or network on the source system, followed by `.VLAN` if the NIC is tagged.
     pub network: String,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub options: NicOptions,
 }
 
 /// The bus of a disk.
@@ -109,6 +155,22 @@ pub enum Model {
     E1000e,
     /// VMware's paravirtual card.
     Vmxnet3,
+}
+
+impl Description {
+    /// Removes the options, with a warning, for a server of an earlier release.
+    pub fn drop_options(&mut self) {
+        self.options = VmOptions::default();
+        for disk in &mut self.disks {
+            disk.options = DiskOptions::default();
+        }
+        for nic in &mut self.nics {
+            nic.options = NicOptions::default();
+        }
+        let warning =
+            "not kept: boot order, limits, CPU model, notes and similar options, which need a newer server";
+        self.warnings.push(warning.to_owned());
+    }
 }
 
 impl Bus {

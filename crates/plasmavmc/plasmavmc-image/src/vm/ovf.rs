@@ -8,11 +8,19 @@
 use roxmltree::Node;
 
 use super::definition::UNKNOWN_SIZE;
-use super::resource_type::{CD_DRIVES, CONTROLLERS, DISKS, ETHERNET, IDE_CONTROLLER, MEMORY, PROCESSOR};
+use super::resource_type::{
+    CD_DRIVES, CONTROLLERS, DISKS, ETHERNET, IDE_CONTROLLER, MEMORY, PROCESSOR, SCSI_CONTROLLER,
+};
 use super::xml::{self, attribute, elements, field};
-use super::{Bus, Definition, Description, UEFI_VARIABLES, text};
+use super::{Bus, Definition, Description, DiskOptions, NicOptions, UEFI_VARIABLES, text};
 
 const MAX_ITEMS: usize = 256;
+/// The children of `<VirtualSystem>` that are read or only describe it. Any other causes a warning.
+const KNOWN_SECTIONS: &str = "Info Name AnnotationSection BootOrderSection EulaSection Machine OperatingSystemSection \
+    ProductSection VirtualHardwareSection";
+/// The beginnings of the keys of VMware's settings that are read, or only concern VMware's own programs.
+const KNOWN_VMWARE_KEYS: &str = "bios.hddOrder bootOptions.efiSecureBootEnabled cpuHot firmware flags. memoryHotAdd nvram \
+    pciBridge powerOpInfo. svga. tools. uefi.secureBoot. vmware.tools.";
 const MAX_SIZE_BYTES: u64 = 1 << 60;
 
 pub(crate) fn is_descriptor(text: &str) -> bool {
@@ -66,6 +74,15 @@ pub(crate) fn parse(text: &str) -> Result<Definition, String> {
     }
 
     add_hardware(&mut definition, root, system, &items)?;
+    order_disks(&mut definition, root, system, &items);
+    if let Some(section) = xml::child(system, "AnnotationSection") {
+        definition.set_notes(field(section, "Annotation").unwrap_or_default());
+    }
+    warn_unused_settings(&mut definition, system, hardware);
+    let is_hearths_export = items.iter().any(|item| attribute(*item, "bus").is_some());
+    if !is_hearths_export {
+        definition.warn_chipset("the source's");
+    }
     if elements(system, "ProductSection").any(|section| xml::child(section, "Property").is_some()) {
         definition.warn_dropped("the OVF environment with the appliance's properties");
     }
@@ -103,6 +120,107 @@ fn add_hardware(
         }
     }
     Ok(())
+}
+
+fn warn_unused_settings(definition: &mut Definition, system: Node<'_, '_>, hardware: Node<'_, '_>) {
+    for name in system
+        .children()
+        .filter(Node::is_element)
+        .map(|node| node.tag_name().name())
+    {
+        if !KNOWN_SECTIONS.split(' ').any(|known| known == name) {
+            definition.warn_dropped(format!("<{name}>"));
+        }
+    }
+    let is_on = |node: &Node<'_, '_>| {
+        attribute(*node, "value").is_some_and(|value| text::parse_bool(value) != Ok(false))
+    };
+    let is_unknown = |key: &&str| !KNOWN_VMWARE_KEYS.split(' ').any(|known| key.starts_with(known));
+    let keys = hardware
+        .children()
+        .filter(is_on)
+        .filter_map(|node| attribute(node, "key"));
+    definition.warn_unused(keys.filter(is_unknown));
+}
+
+/// Sorts the disks by their addresses, as the source's firmware does, and applies an explicit boot order. A
+/// descriptor may list its disks in any order.
+fn order_disks(
+    definition: &mut Definition,
+    root: Node<'_, '_>,
+    system: Node<'_, '_>,
+    items: &[Node<'_, '_>],
+) {
+    let is_disk =
+        |item: &Node<'_, '_>| field(*item, "ResourceType").is_some_and(|kind| DISKS.contains(&kind));
+    let disk_items = Vec::from_iter(items.iter().copied().filter(is_disk));
+    let controller_kind = |item: Node<'_, '_>| field(parent_item(items, item)?, "ResourceType");
+    let number = |item: Node<'_, '_>, name| field(item, name).and_then(|text| text.parse::<u32>().ok());
+
+    // `add_hardware` has added one disk for each of these items.
+    let mut disks = Vec::from_iter(
+        disk_items
+            .iter()
+            .copied()
+            .zip(std::mem::take(&mut definition.vm.disks)),
+    );
+    disks.sort_by_cached_key(|(item, _)| {
+        let is_same_kind = |other: &Node<'_, '_>| controller_kind(*other) == controller_kind(*item);
+        let controller_number = parent_item(items, *item).and_then(|parent| number(parent, "Address"));
+        (
+            disk_items.iter().position(is_same_kind),
+            controller_number,
+            number(*item, "AddressOnParent"),
+        )
+    });
+
+    // VMware names the boot disk by its item or by its address, and oVirt marks its `<Disk>`.
+    let boot_ids =
+        Vec::from_iter(elements(system, "BootOrderSection").filter_map(|node| attribute(node, "instanceId")));
+    let hdd_order = system
+        .descendants()
+        .find(|node| attribute(*node, "key") == Some("bios.hddOrder"));
+    let boot_addresses = hdd_order
+        .and_then(|node| attribute(node, "value"))
+        .unwrap_or_default();
+    let boot_rank = |item: Node<'_, '_>| {
+        let by_id = boot_ids
+            .iter()
+            .position(|id| Some(*id) == field(item, "InstanceID"));
+        let address = vmware_address(items, item);
+        let by_address = boot_addresses
+            .split(',')
+            .position(|listed| Some(listed.trim()) == address.as_deref());
+        let disk_id = field(item, "HostResource").and_then(|reference| reference.rsplit('/').next());
+        let is_marked = elements(root, "Disk")
+            .any(|disk| attribute(disk, "diskId") == disk_id && attribute(disk, "boot") == Some("true"));
+        by_id.or(by_address).or(is_marked.then_some(0))
+    };
+    let mut boot_order = Vec::from_iter(
+        disks
+            .iter()
+            .filter_map(|(item, disk)| Some((boot_rank(*item)?, disk.name.clone()))),
+    );
+    boot_order.sort_by_key(|(rank, _)| *rank);
+
+    definition.vm.disks = disks.into_iter().map(|(_, disk)| disk).collect();
+    definition.boot_first(boot_order.iter().map(|(_, name)| name.as_str()));
+}
+
+/// Returns a disk's name in a VMX file, such as `scsi0:1`.
+fn vmware_address(items: &[Node<'_, '_>], item: Node<'_, '_>) -> Option<String> {
+    let controller = parent_item(items, item)?;
+    let kind = match field(controller, "ResourceType")? {
+        IDE_CONTROLLER => "ide",
+        SCSI_CONTROLLER => "scsi",
+        _ if field(controller, "ResourceSubType")?.contains("nvme") => "nvme",
+        _ => "sata",
+    };
+    Some(format!(
+        "{kind}{}:{}",
+        field(controller, "Address")?,
+        field(item, "AddressOnParent")?
+    ))
 }
 
 /// Returns the hardware items of the default deployment option.
@@ -193,6 +311,7 @@ fn add_nic(definition: &mut Definition, system: Node<'_, '_>, item: Node<'_, '_>
         model.unwrap_or("e1000"),
         mac,
         field(item, "Connection").unwrap_or_default(),
+        NicOptions::default(),
     )
 }
 
@@ -237,7 +356,13 @@ fn add_disk(
         .unwrap_or("sata");
     let fallback_bus = Bus::Sata;
     let bus = definition.map_bus(&name, controller, fallback_bus);
-    definition.add_disk(&name, bus, attribute(item, "serial"), size_bytes)
+    definition.add_disk(
+        &name,
+        bus,
+        attribute(item, "serial"),
+        size_bytes,
+        DiskOptions::default(),
+    )
 }
 
 /// Returns the capacity that a `<Disk>` element declares, in bytes.
@@ -257,12 +382,16 @@ fn declared_capacity(root: Node<'_, '_>, disk: Node<'_, '_>) -> Result<u64, Stri
     parse_size(capacity, units)
 }
 
-/// Returns the kind of a disk's controller, which is the parent of the disk's `item`.
-fn parent_controller<'a>(items: &[Node<'a, '_>], item: Node<'_, '_>) -> Option<&'a str> {
+/// Returns the item of a disk's controller.
+fn parent_item<'a, 'i>(items: &[Node<'a, 'i>], item: Node<'_, '_>) -> Option<Node<'a, 'i>> {
     let parent_id = field(item, "Parent")?;
-    let parent = *items
-        .iter()
-        .find(|other| field(**other, "InstanceID") == Some(parent_id))?;
+    let is_parent = |other: &Node<'_, '_>| field(*other, "InstanceID") == Some(parent_id);
+    items.iter().copied().find(is_parent)
+}
+
+/// Returns the kind of a disk's controller.
+fn parent_controller<'a>(items: &[Node<'a, '_>], item: Node<'_, '_>) -> Option<&'a str> {
+    let parent = parent_item(items, item)?;
     match field(parent, "ResourceType") {
         Some(IDE_CONTROLLER) => Some("ide"),
         _ => field(parent, "ResourceSubType"),

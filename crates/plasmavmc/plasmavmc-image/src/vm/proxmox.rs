@@ -5,18 +5,20 @@
 use std::collections::BTreeMap;
 
 use super::definition::UNKNOWN_SIZE;
-use super::{Bus, Definition, TPM_STATE, UEFI_VARIABLES, text};
+use super::{Bus, Definition, DiskOptions, NicOptions, TPM_STATE, UEFI_VARIABLES, text};
+use crate::bytes::printable;
 use crate::detect::DiskFormat;
 
 /// Drive key prefixes, in Proxmox's default boot order.
 const DRIVE_KINDS: [&str; 4] = ["ide", "scsi", "virtio", "sata"];
 const DEFAULT_MEMORY_BYTES: u64 = 512 << 20;
 const NIC_MODEL_PREFIXES: [&str; 7] = ["virtio", "e1000", "vmxnet3", "rtl8139", "pcnet", "ne2k_", "i8255"];
-/// Prefixes of the drive options that an import loses: rate limits, the WWN and the read-only flag.
-const DROPPED_DRIVE_OPTIONS: [&str; 5] = ["mbps", "iops", "bps", "wwn", "ro"];
+/// Drive options that only concern the source host, or request something that every Hearth disk has.
+const IGNORED_DRIVE_OPTIONS: &str =
+    "aio cache detect_zeroes discard file format iothread media queues replicate volume";
 /// Keys that cause no "not kept" warning. They are parsed together with other keys, only concern the source
 /// host, or request something that every Hearth VM has.
-const IGNORED_KEYS: &str = "agent balloon boot bootdisk cores digest hotplug meta numa onboot ostype parent rng0 scsihw serial0 smp sockets vcpus vmgenid";
+const IGNORED_KEYS: &str = "agent boot bootdisk cores digest hotplug machine meta onboot ostype parent rng0 scsihw sockets smp vcpus";
 
 pub(super) fn is_configuration(text: &str) -> bool {
     const COMMON_KEYS: [&str; 5] = ["memory", "cores", "ostype", "smbios1", "bootdisk"];
@@ -92,6 +94,12 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     // Only the Windows types start with `w`: `wxp`, `w2k8`, `win11` and so on.
     definition.vm.windows = get("ostype").is_some_and(|kind| kind.starts_with('w'));
 
+    if sockets > 1 {
+        definition.warn_dropped(format!("the {sockets} sockets; all CPUs become cores of one"));
+    }
+    warn_about_machine(&mut definition, get("machine").unwrap_or("pc"));
+    definition.set_notes(&parse_notes(text));
+
     // Disks keep the order in which they are added, so apply the drives in their default boot order.
     let mut sorted_settings = Vec::from_iter(&settings);
     sorted_settings.sort_by_key(|(key, _)| setting_order(key));
@@ -103,9 +111,93 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
 
     // Newer configurations have `boot: order=scsi0;net0`. Older ones name the disk in `bootdisk`.
     let boot = parse_properties(get("boot").unwrap_or_default(), "legacy");
-    let boot_order = boot.get("order").copied().or(get("bootdisk")).unwrap_or_default();
-    definition.apply_boot_order(boot_order.split(';'));
+    match boot.get("order") {
+        Some(order) => {
+            let is_disk = |name: &str| definition.vm.disks.iter().any(|disk| disk.name == name.trim());
+            let mut before_disks = order.split(';').take_while(|name| !is_disk(name));
+            if let Some(nic) = before_disks.find(|name| name.trim().starts_with("net")) {
+                definition.warn_dropped(format!("booting from the network with {nic}"));
+            }
+            definition.apply_boot_order(order.split(';'));
+        }
+        None => definition.boot_first(get("bootdisk")),
+    }
     Ok(definition)
+}
+
+/// Returns the VM's notes, which are the comments of the current configuration.
+fn parse_notes(text: &str) -> String {
+    let current_lines = text
+        .lines()
+        .take_while(|line| !line.trim_start().starts_with('['));
+    let comments = current_lines.filter_map(|line| line.strip_prefix('#'));
+    // `vzdump` adds comments of its own to the configuration in a backup.
+    let notes = comments.filter(|line| !line.starts_with("qmdump#") && !line.starts_with("vzdump#"));
+    percent_decode(&Vec::from_iter(notes).join("\n"))
+}
+
+fn percent_decode(text: &str) -> String {
+    percent_encoding::percent_decode_str(text)
+        .decode_utf8_lossy()
+        .into_owned()
+}
+
+fn warn_about_machine(definition: &mut Definition, value: &str) {
+    let mut options = parse_properties(value, "type");
+    if !options.remove("type").is_some_and(|kind| kind.contains("q35")) {
+        definition.warn_chipset("i440fx");
+    }
+    warn_unused_options(definition, "machine", options);
+}
+
+/// Warns about the options that the reader has left in a property string, unless they are off.
+fn warn_unused_options(definition: &mut Definition, key: &str, options: BTreeMap<&str, &str>) {
+    for (option, value) in options {
+        // A disk that Proxmox leaves out of its backups is part of Hearth's.
+        let is_default = if option == "backup" {
+            value == "1"
+        } else {
+            value == "0"
+        };
+        if !is_default {
+            definition.warn_dropped(format!("`{option}={value}` of {key}"));
+        }
+    }
+}
+
+fn set_cpu(definition: &mut Definition, value: &str) {
+    let mut options = parse_properties(value, "cputype");
+    definition.vm.options.cpu_model = options.remove("cputype").map(printable);
+    warn_unused_options(definition, "cpu", options);
+}
+
+fn set_startup(definition: &mut Definition, value: &str) -> Result<(), String> {
+    let mut options = parse_properties(value, "order");
+    let mut take = |name| {
+        let number = options
+            .remove(name)
+            .map(|text| text::parse_number(text, "a number"));
+        number.transpose()
+    };
+    let vm = &mut definition.vm.options;
+    vm.start_order = take("order")?;
+    vm.start_delay_s = take("up")?;
+    vm.shutdown_timeout_s = take("down")?;
+    warn_unused_options(definition, "startup", options);
+    Ok(())
+}
+
+/// Parses a rate in MiB per second, which may have decimals, into bytes per second. 0 means no limit.
+fn parse_rate(text: Option<&str>) -> Result<Option<u64>, String> {
+    /// Far above any limit, and small enough to be converted to bits.
+    const MAX_MIB: f64 = 1e9;
+    let Some(text) = text else { return Ok(None) };
+    let mib: f64 = text::parse_number(text, "a rate")?;
+    if !(0.0..=MAX_MIB).contains(&mib) {
+        return Err(format!("`{text:.40}` is not a rate"));
+    }
+    let bytes = (mib * f64::from(1 << 20)) as u64;
+    Ok((bytes > 0).then_some(bytes))
 }
 
 /// The order in which settings are applied: by variant, and then by the variant's fields.
@@ -174,12 +266,26 @@ fn apply_setting(
             record_volume_file(definition, TPM_STATE, value)?;
             definition.vm.tpm = true;
         }
-        // Hearth's defaults are also the host's CPU and a q35 machine without options. Any other value gets
-        // the warning of the last arm.
-        "cpu" if value == "host" => {}
-        "machine" if value.contains("q35") && !value.contains(',') => {}
-        _ if device_kind == "net" => add_nic(definition, key, value)?,
+        "cpu" => set_cpu(definition, value),
+        "protection" => definition.vm.options.deletion_protection = text::parse_bool(value)?,
+        "startup" => set_startup(definition, value)?,
+        "tags" => {
+            for tag in value.split([';', ',', ' ']).filter(|tag| !tag.is_empty()) {
+                definition.add_tag(tag);
+            }
+        }
+        "description" => definition.set_notes(&percent_decode(value)),
+        // 0 turns the ID off, and 1 asks Proxmox for a new one.
+        "vmgenid" if ["0", "1"].contains(&value) => {}
+        "vmgenid" => definition.vm.options.generation_id = Some(text::normalize_uuid(value)?),
+        "balloon" | "numa" if value == "0" => {}
+        "serial0" if value == "socket" => {}
+        _ if device_kind == "net" => {
+            check_no_decimal_comma(value)?;
+            add_nic(definition, key, value)?;
+        }
         _ if DRIVE_KINDS.contains(&device_kind) => {
+            check_no_decimal_comma(value)?;
             let controller = if device_kind == "scsi" {
                 scsi_controller
             } else {
@@ -189,10 +295,22 @@ fn apply_setting(
         }
         _ if IGNORED_KEYS.split(' ').any(|ignored| ignored == key) => {}
         // These values may contain secrets, so the warning names only the key.
-        "cipassword" | "sshkeys" | "args" | "description" => definition.warn_dropped(format!("`{key}`")),
+        "cipassword" | "sshkeys" | "args" => definition.warn_dropped(format!("`{key}`")),
         _ => definition.warn_dropped(format!("`{key}: {value:.100}`")),
     }
     Ok(())
+}
+
+/// The decimals after a comma would be read as the device's model or volume.
+fn check_no_decimal_comma(value: &str) -> Result<(), String> {
+    match value
+        .split(',')
+        .skip(1)
+        .find(|part| part.trim().parse::<u64>().is_ok())
+    {
+        Some(digits) => Err(format!("`{digits:.40}` has no key; write decimals with a point")),
+        None => Ok(()),
+    }
 }
 
 /// Records the volume in a drive's property string as the file for `name`, and returns the parsed properties.
@@ -233,34 +351,27 @@ fn add_drive(definition: &mut Definition, key: &str, value: &str, controller: &s
         return Ok(());
     }
 
-    record_volume_file(definition, key, value)?;
-    for option in drive.keys() {
-        if DROPPED_DRIVE_OPTIONS
-            .iter()
-            .any(|prefix| option.starts_with(prefix))
-        {
-            definition.warn_dropped(format!("`{option}` of {key}"));
-        }
-    }
+    // Each option is removed as it is read, so that only the unsupported ones remain.
+    let mut drive = record_volume_file(definition, key, value)?;
+    drive.retain(|option, _| !IGNORED_DRIVE_OPTIONS.split(' ').any(|ignored| ignored == *option));
+    let options = DiskOptions {
+        boot_index: None,
+        max_iops: text::parse_limit(drive.remove("iops"))?,
+        max_bytes_per_second: parse_rate(drive.remove("mbps"))?,
+    };
 
     // A SCSI disk without a serial number appears in the guest's `/dev/disk/by-id` under QEMU's drive name.
     // Using that name as the serial number preserves the path.
-    let serial = match drive.get("serial") {
-        Some(encoded) => Some(
-            percent_encoding::percent_decode_str(encoded)
-                .decode_utf8_lossy()
-                .into_owned(),
-        ),
+    let serial = match drive.remove("serial") {
+        Some(encoded) => Some(percent_decode(encoded)),
         None if key.starts_with("scsi") => Some(format!("drive-{key}")),
         None => None,
     };
     let fallback_bus = Bus::Scsi;
     let bus = definition.map_bus(key, controller, fallback_bus);
-    let size_bytes = drive
-        .get("size")
-        .and_then(|text| parse_size(text))
-        .unwrap_or(UNKNOWN_SIZE);
-    definition.add_disk(key, bus, serial.as_deref(), size_bytes)
+    let size_bytes = drive.remove("size").and_then(parse_size).unwrap_or(UNKNOWN_SIZE);
+    warn_unused_options(definition, key, drive);
+    definition.add_disk(key, bus, serial.as_deref(), size_bytes, options)
 }
 
 /// Parses a size such as `32G`. The result is only used to detect a truncated raw file.
@@ -294,11 +405,15 @@ fn add_nic(definition: &mut Definition, key: &str, value: &str) -> Result<(), St
         Some(vlan) => format!("{bridge}.{vlan}"),
         None => bridge.to_owned(),
     };
-    // Warn about the remaining options, unless they are off (`0`). Hearth chooses the queues itself.
-    for (option, value) in nic {
-        if option != "queues" && value != "0" {
-            definition.warn_dropped(format!("`{option}={value}` of {key}"));
-        }
-    }
-    definition.add_nic(key, model, mac, &network)
+    let bits_per_second = parse_rate(nic.remove("rate"))?.map(|bytes| bytes * 8);
+    let options = NicOptions {
+        // 1 stands for the MTU of the bridge.
+        mtu: text::parse_limit(nic.remove("mtu"))?.filter(|mtu| *mtu != 1),
+        ingress_bits_per_second: bits_per_second,
+        egress_bits_per_second: bits_per_second,
+    };
+    // Hearth chooses the queues itself.
+    nic.remove("queues");
+    warn_unused_options(definition, key, nic);
+    definition.add_nic(key, model, mac, &network, options)
 }

@@ -167,6 +167,8 @@ impl<'a> Source<'a> {
                 .get("qemu-server.conf")
                 .ok_or_else(|| ImportError::damaged("vma", "it has no VM configuration"))?;
             let mut definition = proxmox::parse(text).map_err(parse_error("Proxmox configuration"))?;
+            // A backup takes the guest back in time, so it needs a new generation ID.
+            definition.vm.options.generation_id = None;
             if header.configs.contains_key("qemu-server.fw") {
                 definition.warn_dropped("the firewall rules");
             }

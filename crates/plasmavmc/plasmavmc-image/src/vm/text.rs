@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io;
 use std::path::Path;
+use std::str::FromStr;
 
 use crate::bytes::read_at;
 
@@ -43,6 +44,19 @@ pub(super) fn parse_count(text: &str, expected: &str) -> Result<u32, String> {
         .ok()
         .filter(|count| *count > 0)
         .ok_or_else(|| format!("`{text}` is not {expected}"))
+}
+
+/// Parses a number that may be 0. The second argument describes the expected value in the error message.
+pub(super) fn parse_number<T: FromStr>(text: &str, expected: &str) -> Result<T, String> {
+    text.trim()
+        .parse()
+        .map_err(|_| format!("`{text:.40}` is not {expected}"))
+}
+
+/// Parses a limit, which is `None` if it is absent or 0.
+pub(super) fn parse_limit<T: FromStr + Default + PartialEq>(text: Option<&str>) -> Result<Option<T>, String> {
+    let limit = text.map(|text| parse_number(text, "a limit")).transpose()?;
+    Ok(limit.filter(|limit| *limit != T::default()))
 }
 
 pub(super) fn parse_bool(text: &str) -> Result<bool, String> {

@@ -2,23 +2,33 @@
 //!
 //! An error is a sentence fragment in which "it" is the VM. The caller adds the context.
 
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::definition::UNKNOWN_SIZE;
-use super::{Bus, Definition, text};
+use super::{Bus, Definition, DiskOptions, NicOptions, text};
 
 /// Kinds of disk controller, in the order in which their disks are added.
 const CONTROLLERS: [&str; 4] = ["scsi", "nvme", "sata", "ide"];
-/// Device kinds that are dropped with a warning.
-const UNSUPPORTED_DEVICES: [&str; 7] = [
-    "floppy",
-    "sound",
-    "serial",
-    "parallel",
-    "pcipassthru",
-    "sharedfolder",
-    "nvdimm",
+/// Device kinds that VMware gives every VM, or that Hearth has in another form. Any other causes a warning.
+const STANDARD_DEVICES: [&str; 8] = [
+    "pcibridge",
+    "hpet",
+    "vmci",
+    "svga",
+    "vtpm",
+    "usb",
+    "usb_xhci",
+    "ehci",
 ];
+/// The beginnings of keys that only concern VMware's own programs and its host.
+const HOST_KEY_PREFIXES: &str = ".encoding checkpoint. cleanshutdown config. displayname encryption. extendedconfigfile \
+    gui. guestinfo. guestos. hpet0. isolation. log. mem.hotadd migrate. mks. monitor. numa.autosize. nvram pcibridge \
+    policy. powertype. replay. sched.swap. snapshot. softpoweroff svga. tools. toolscripts. toolsinstallmanager. unity. \
+    uuid. vc. vcpu.hotadd virtualhw. vmci vmotion. vmware. vmxstats. workingdir";
+/// The ends of a device's keys that only concern VMware's own programs and its host.
+const HOST_KEY_SUFFIXES: &str = ".pcislotnumber .redo .saswwid .generatedaddress .generatedaddressoffset .addresstype \
+    .wakeonpcktrcv .uptcompatibility .autodetect .clientdevice .startconnected .ctkenabled .connectiontype .vnet";
 /// From this hardware version on, the VM has SMBIOS 2.7, in which guests read the first three fields of the
 /// UUID as little-endian.
 const LITTLE_ENDIAN_UUID_MIN_VERSION: u32 = 13;
@@ -39,7 +49,11 @@ pub(super) fn is_configuration(text: &str) -> bool {
 }
 
 /// The settings of a VMX file, with the keys in lower case.
-struct Settings(BTreeMap<String, String>);
+struct Settings {
+    values: BTreeMap<String, String>,
+    /// The keys that have been read.
+    used: RefCell<BTreeSet<String>>,
+}
 
 impl Settings {
     fn parse(text: &str) -> Result<Self, String> {
@@ -62,15 +76,40 @@ impl Settings {
                     .into_owned(),
             );
         }
-        Ok(Self(settings))
+        Ok(Self {
+            values: settings,
+            used: RefCell::default(),
+        })
     }
 
     /// An empty value counts as unset.
     fn get(&self, key: &str) -> Option<&str> {
-        self.0
+        self.used.borrow_mut().insert(key.to_owned());
+        self.values
             .get(key)
             .map(String::as_str)
             .filter(|value| !value.is_empty())
+    }
+
+    /// Returns the keys that have not been read, and that switch something on for the guest.
+    fn unused_keys(&self) -> Vec<&str> {
+        let used = self.used.borrow();
+        let is_unused = |key: &str, value: &str| {
+            let is_off = value.is_empty() || text::parse_bool(value) == Ok(false);
+            let concerns_host = HOST_KEY_PREFIXES.split(' ').any(|prefix| key.starts_with(prefix))
+                || HOST_KEY_SUFFIXES.split(' ').any(|suffix| key.ends_with(suffix));
+            !used.contains(key) && !is_off && !concerns_host
+        };
+        let unused = self.values.iter().filter(|(key, value)| is_unused(key, value));
+        unused.map(|(key, _)| key.as_str()).collect()
+    }
+
+    /// Marks all keys of a device as read.
+    fn skip_device(&self, device: &str) {
+        let prefix = format!("{device}.");
+        let from_prefix = self.values.range(prefix.clone()..).map(|(key, _)| key);
+        let keys = from_prefix.take_while(|key| key.starts_with(&prefix));
+        self.used.borrow_mut().extend(keys.cloned());
     }
 
     fn device_setting(&self, device: &str, key: &str) -> Option<&str> {
@@ -132,7 +171,10 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
         definition.warn_dropped("the memory of the suspended guest");
     }
     add_devices(&mut definition, &vmx)?;
-    definition.apply_boot_order(vmx.get("bios.hddorder").unwrap_or_default().split(','));
+    definition.boot_first(vmx.get("bios.hddorder").unwrap_or_default().split(','));
+    definition.set_notes(vmx.get("annotation").unwrap_or_default());
+    definition.warn_chipset("i440bx");
+    definition.warn_unused(vmx.unused_keys());
     Ok(definition)
 }
 
@@ -152,7 +194,7 @@ struct Device<'a> {
 
 fn add_devices(definition: &mut Definition, vmx: &Settings) -> Result<(), String> {
     let mut devices = Vec::new();
-    for device in vmx.0.keys().filter_map(|key| key.strip_suffix(".present")) {
+    for device in vmx.values.keys().filter_map(|key| key.strip_suffix(".present")) {
         let (parent, unit) = device.split_once(':').unwrap_or((device, ""));
         let (kind, number) = text::split_device_key(parent).unwrap_or((parent, 0));
         let is_present = vmx.flag(&format!("{device}.present"))? == Some(true);
@@ -166,6 +208,8 @@ fn add_devices(definition: &mut Definition, vmx: &Settings) -> Result<(), String
                 parent,
                 name: device,
             });
+        } else {
+            vmx.skip_device(device);
         }
     }
     devices.sort_unstable();
@@ -176,8 +220,14 @@ fn add_devices(definition: &mut Definition, vmx: &Settings) -> Result<(), String
             add_nic(definition, vmx, device.name)?;
         } else if is_drive {
             add_drive(definition, vmx, &device)?;
-        } else if UNSUPPORTED_DEVICES.contains(&device.kind) {
-            definition.warn_dropped(format!("the device {}", device.name));
+        } else if device.controller_rank.is_some() {
+            // A controller's model is read with its disks, and it may have none.
+            vmx.device_setting(device.name, "virtualdev");
+        } else {
+            vmx.skip_device(device.name);
+            if !STANDARD_DEVICES.contains(&device.kind) {
+                definition.warn_dropped(format!("the device {}", device.name));
+            }
         }
     }
     Ok(())
@@ -197,7 +247,13 @@ fn add_nic(definition: &mut Definition, vmx: &Settings, device: &str) -> Result<
         definition.warn_dropped(format!("that {device} is disconnected"));
     }
     let model = setting("virtualdev").unwrap_or("vlance");
-    definition.add_nic(device, model, mac, network.unwrap_or("bridged"))
+    definition.add_nic(
+        device,
+        model,
+        mac,
+        network.unwrap_or("bridged"),
+        NicOptions::default(),
+    )
 }
 
 fn add_drive(definition: &mut Definition, vmx: &Settings, device: &Device<'_>) -> Result<(), String> {
@@ -221,7 +277,7 @@ fn add_drive(definition: &mut Definition, vmx: &Settings, device: &Device<'_>) -
             let fallback_bus = Bus::Sata;
             let bus = definition.map_bus(name, controller, fallback_bus);
             let serial = None;
-            definition.add_disk(name, bus, serial, UNKNOWN_SIZE)?;
+            definition.add_disk(name, bus, serial, UNKNOWN_SIZE, DiskOptions::default())?;
         }
     }
     Ok(())

@@ -198,6 +198,10 @@ fn constraints() -> Vec<(&'static str, &'static str, Value)> {
         "type": "array", "items": {"$ref": "#/components/schemas/DataDisk"}, "maxItems": MAX_DATA_DISKS,
         "description": "Volumes to create with the VM, named `VM-disk2` and so on. Default: those of the image.",
     });
+    let disks = json!({
+        "type": "array", "items": {"$ref": "#/components/schemas/DiskOptions"}, "maxItems": 1 + MAX_DATA_DISKS,
+        "description": "The options of the VM's disks: first the one that it boots from, then its volumes in order.",
+    });
     let nics = json!({
         "type": "array", "items": {"$ref": "#/components/schemas/NicCreate"}, "maxItems": MAX_NICS,
         "description": "Further NICs. An entry with index 0 configures the primary NIC.",
@@ -232,6 +236,7 @@ fn constraints() -> Vec<(&'static str, &'static str, Value)> {
         ("VmCreate", "cdroms", cdroms),
         ("VmCreate", "nics", nics),
         ("VmCreate", "data_disks", data_disks),
+        ("VmCreate", "disks", disks),
         ("VmUpdate", "name", name()),
         ("VmUpdate", "vcpus", range(1, limits.max_vcpus.into())),
         (

@@ -37,6 +37,7 @@ impl FromRequest<plasmavmc_backups::Backups> for VmCreateBody {
         let settings = fields.remove("settings");
         let cdroms = fields.remove("cdroms");
         let data_disks = fields.remove("data_disks");
+        let disks = fields.remove("disks");
         let nics = fields.remove("nics");
         let pool = parse("`pool`", &fields.remove("pool").unwrap_or_default())?;
         let kernel = parse("`kernel`", &fields.remove("kernel").unwrap_or_default())?;
@@ -64,6 +65,9 @@ impl FromRequest<plasmavmc_backups::Backups> for VmCreateBody {
         }
         if let Some(data_disks) = data_disks {
             config.data_disks = Some(parse("`data_disks`", &data_disks)?);
+        }
+        if let Some(disks) = disks {
+            config.disks = parse("`disks`", &disks)?;
         }
         if let Some(nics) = nics {
             config.nics = parse("`nics`", &nics)?;

@@ -493,6 +493,7 @@ impl HubConnection {
 
         match kind {
             hub_message::Kind::Welcome(_) | hub_message::Kind::SyncTrash(_) => {}
+            hub_message::Kind::FeatureLevel(_) => {}
             hub_message::Kind::EdgePlan(_) | hub_message::Kind::StoragePlan(_) => {}
             hub_message::Kind::HostNetworks(networks) => {
                 self.state.lock().unwrap().host_networks = Some(networks)
@@ -722,6 +723,7 @@ fn message_name(kind: &hub_message::Kind) -> &'static str {
         hub_message::Kind::HostNetworks(_) => "host networks",
         hub_message::Kind::EdgePlan(_) => "edge plan",
         hub_message::Kind::SyncTrash(_) => "sync trash",
+        hub_message::Kind::FeatureLevel(_) => "feature level",
         hub_message::Kind::StoragePlan(_) => "storage plan",
     }
 }
@@ -817,6 +819,10 @@ fn migration_progress(guest: &Guest) -> Option<MigrationProgress> {
             handed_over: true,
             // How long the guest has been paused.
             stood_ms: 90,
+            copied_volumes: assignment
+                .migrate_out
+                .as_ref()
+                .map_or(0, |out| u32::try_from(out.volumes.len()).unwrap()),
             ..MigrationProgress::default()
         }),
         // Before the handover, a source reports only a failure.

@@ -13,7 +13,7 @@ use super::replication::{Promotion, Replication};
 use super::volume::VolumeCopy;
 
 /// Maximum number of files, messages and volume IDs that are taken from one report.
-const MAX_REPORTED_ITEMS: usize = 16;
+const MAX_REPORTED_ITEMS: usize = 8 + plasmavmc_core::MAX_VOLUMES_OF_VM;
 
 /// The control plane's record of a VM's directory on its node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -14,7 +14,7 @@ use crate::time::now_ms;
 /// A replica is lagging when it is older than two intervals plus this margin.
 const LAG_MARGIN_MS: i64 = 60_000;
 /// Maximum number of disks, and of state files, accepted from a report.
-const MAX_REPORTED_ENTRIES: usize = 16;
+const MAX_REPORTED_ENTRIES: usize = 1 + plasmavmc_core::MAX_VOLUMES_OF_VM;
 
 /// The replication of a VM to `node`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,6 +8,7 @@ use std::net::Ipv4Addr;
 
 use hearth_types::{Labels, Name, ProjectId, VmId};
 use plasmavmc_client::agent::VmSpec;
+use plasmavmc_client::disks::DiskOptions;
 use plasmavmc_client::settings::VmSettings;
 use plasmavmc_client::types::RestartPolicy;
 use plasmavmc_core::{Desired, Hypervisor, Migration, NetworkMode, Resources, Side, next_epoch};
@@ -148,6 +149,13 @@ pub struct VmRecord {
     /// When the VM is deleted. A key under [`crate::keys::EXPIRIES`] indexes this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_at_ms: Option<i64>,
+    /// The options of the disks in [`Self::disk_list`], up to the last that has any. Their buses are in
+    /// `settings`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub disk_options: Vec<DiskOptions>,
+    /// The VM generation ID that the guest sees. It is unrelated to `generation`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generation_id: Option<Uuid>,
 }
 
 /// A migration in progress.

@@ -440,7 +440,7 @@ impl Store {
             after.refresh_volume(&next);
             let is_detached = next.volume.vm().is_none();
             if is_detached {
-                after.volumes.retain(|attachment| attachment.id != id);
+                after.remove_volume(id);
             }
             let key = keys::volume(before.project_id, id);
             write_set.guards.push(unchanged(&key, stored.revision));

@@ -132,6 +132,8 @@ pub fn vm_record(assignment: &Assignment, node: &Name) -> Option<VmRecord> {
             ..UpdateState::default()
         },
         settings: spec.settings().ok()?,
+        disk_options: crate::vm::disk_list::options_in(spec),
+        generation_id: spec.generation_id.as_ref().and_then(|id| id.parse().ok()),
         device_claims: devices::claims_of(spec, node),
         microvm: microvm(spec)?,
         // A node does not know the time to live.

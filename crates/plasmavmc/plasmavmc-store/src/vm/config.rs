@@ -76,6 +76,7 @@ impl VmRecord {
         }
         let mut config = VmConfig::from(request);
         config.settings = self.settings.clone();
+        config.disks.clone_from(&self.disk_options);
         config.nics = self.nic_requests();
         config.kernel = self.microvm.kernel.as_ref().map(ImageReference::display_name);
         config.container = self.container_settings();

@@ -27,6 +27,11 @@ pub fn serial(id: VolumeId, inherited: Option<&str>) -> String {
     }
 }
 
+/// Returns a VM generation ID. Guests mix it into their random number generators, so it is unpredictable.
+pub fn new_generation_id() -> uuid::Uuid {
+    uuid::Uuid::from_bytes(rand::random())
+}
+
 /// A guest's identity as saved in a backup or snapshot. Every later release must be able to read this format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
@@ -168,6 +173,13 @@ impl VmRecord {
         };
         if self.ports().iter().any(is_readdressed) {
             self.updates.guest_data_revision += 1;
+        }
+    }
+
+    /// Changes the generation ID, if the VM has one. Call this whenever its disks may go back in time.
+    pub fn renew_generation_id(&mut self) {
+        if self.generation_id.is_some() {
+            self.generation_id = Some(new_generation_id());
         }
     }
 

@@ -8,6 +8,7 @@ pub mod by_node;
 pub mod config;
 pub mod create;
 pub mod create_batch;
+pub mod disk_list;
 mod disks;
 pub mod expiry;
 pub mod identity;

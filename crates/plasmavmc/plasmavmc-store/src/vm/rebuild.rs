@@ -38,6 +38,7 @@ impl VmRecord {
             return;
         };
         self.disks.files = Some(Default::default());
+        self.renew_generation_id();
         if self.root_volume().is_none() || rebuild.boot_volume.is_some() {
             self.volumes.retain(|volume| !volume.boot);
         }

@@ -72,7 +72,7 @@ impl Store {
                     }
                 }
                 Holder::Nobody | Holder::Keeper { .. } => {
-                    let settings_changed = remove_attachment(&mut after, next.id);
+                    let settings_changed = after.remove_volume(next.id);
                     needs_new_generation |= settings_changed;
                 }
             }
@@ -181,20 +181,4 @@ impl Store {
         }
         Ok(Some(write_set))
     }
-}
-
-/// Removes a detached volume from the VM. Returns whether that changed the VM's settings.
-///
-/// The settings list the bus of each data volume by position, so the volume's bus is removed too.
-fn remove_attachment(vm: &mut VmRecord, volume: VolumeId) -> bool {
-    let position = vm
-        .volumes
-        .iter()
-        .filter(|attachment| !attachment.boot)
-        .position(|attachment| attachment.id == volume);
-    vm.volumes.retain(|attachment| attachment.id != volume);
-    let Some(position) = position else {
-        return false;
-    };
-    vm.settings.remove_volume_bus(position)
 }

@@ -154,6 +154,7 @@ impl AdoptionPlan<'_> {
         if needs_new_id {
             vm.id = VmId::from_uuid(Uuid::now_v7());
             vm.inherited.uuid = None;
+            vm.renew_generation_id();
             vm.created_at_ms = now_ms();
             let user_data = std::mem::take(&mut vm.user_data);
             if !user_data.is_empty() {
@@ -328,6 +329,7 @@ impl AdoptionPlan<'_> {
                 None
             };
             let Some(attached) = attached else {
+                vm.skip_volume(&attachment);
                 continue;
             };
 

@@ -213,8 +213,9 @@ impl<'a> AdoptionPlan<'a> {
         self.add(port_writes);
         let reported_volumes = std::mem::take(&mut vm.volumes);
         for reported in reported_volumes {
-            if let Some(attached) = self.attach(&vm, &reported).await? {
-                vm.volumes.push(attached);
+            match self.attach(&vm, &reported).await? {
+                Some(attached) => vm.volumes.push(attached),
+                None => vm.skip_volume(&reported),
             }
         }
         self.replace_orphan_vm(orphan, &vm).await?;

@@ -267,7 +267,8 @@ impl AdoptionPlan<'_> {
                 &format!("run `hearth vm stop {} --wait` and try again", vm.name),
             ));
         }
-        let next = vm.next_generation();
+        let mut next = vm.next_generation();
+        next.renew_generation_id();
         Ok((view, next))
     }
 }

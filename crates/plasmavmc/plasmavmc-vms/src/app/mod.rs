@@ -57,6 +57,12 @@ pub struct Scope<'a> {
 }
 
 impl Scope<'_> {
+    /// Whether the cluster can no longer roll back to a release that lacks `feature`.
+    pub async fn allows(&self, feature: &feature_tables::Feature) -> Result<bool, ApiError> {
+        let level = iam_client::feature_level::read(self.store.client()).await?;
+        Ok(feature.require(level).is_ok())
+    }
+
     /// Fails while the cluster can still roll back to a release that lacks `feature`.
     pub async fn require(&self, feature: &feature_tables::Feature) -> Result<(), ApiError> {
         let level = iam_client::feature_level::read(self.store.client()).await?;

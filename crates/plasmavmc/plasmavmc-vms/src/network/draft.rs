@@ -17,7 +17,7 @@ use plasmavmc_core::nic::{
     AddressRange, AllowedAddress, MAX_ALLOWED_ADDRESSES, MAX_NICS, MAX_PLUGGED_DEVICES, MTU_RANGE,
     MacAddress, NicValueError, RATE_RANGE,
 };
-use plasmavmc_core::{Hypervisor, Network, NetworkMode};
+use plasmavmc_core::{BASIC_VOLUMES_OF_VM, Hypervisor, Network, NetworkMode};
 use plasmavmc_store::network::port_claims::{AddressInUse, Claims};
 use plasmavmc_store::network::security::groups_exist_guards;
 use plasmavmc_store::records::{ClaimRecord, Port, PortOptions, VmNetwork, VmRecord};
@@ -445,9 +445,11 @@ pub fn check_devices(vm: &VmRecord, new_volumes: usize) -> Result<(), ApiError> 
         .hint("use the hypervisor `kvm`"));
     }
     let volumes = vm.volumes.iter().filter(|volume| !volume.boot).count() + new_volumes;
-    if secondary_nics + volumes > MAX_PLUGGED_DEVICES {
-        let message =
-            format!("a VM can have at most {MAX_PLUGGED_DEVICES} volumes and secondary NICs together");
+    // Further volumes have ports of their own.
+    let competing_volumes = volumes.min(BASIC_VOLUMES_OF_VM);
+    if secondary_nics + competing_volumes > MAX_PLUGGED_DEVICES {
+        let max_nics = MAX_PLUGGED_DEVICES - competing_volumes;
+        let message = format!("a VM with {volumes} volumes can have at most {max_nics} secondary NICs");
         return Err(ApiError::new(ErrorKind::FailedPrecondition, message).hint("remove one first"));
     }
     Ok(())

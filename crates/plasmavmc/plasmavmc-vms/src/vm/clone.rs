@@ -15,6 +15,7 @@ use plasmavmc_store::records::{CloneSource, VmPlacement, VmRecord, VmVolume, Vol
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::vm::create::{VmCreation, create_vm_writes};
+use plasmavmc_store::vm::disk_list::stored_options;
 use plasmavmc_store::vm::snapshot::SNAPSHOTS_FEATURE;
 use plasmavmc_store::volume::VolumeWrite;
 use plasmavmc_store::{Stored, WriteSet, encode, keys, unchanged};
@@ -83,6 +84,7 @@ async fn build_clone_records(
     };
     let id = VmId::from_uuid(cx.id);
     let mut clone = new_record(scope, id, &config, &valid, source.image.as_ref(), placement);
+    clone.generation_id = super::disk_list::first_generation_id(scope, &clone.hypervisor).await?;
     clone.ssh_keys.clone_from(&config.ssh_keys);
     clone.user_data.clone_from(&config.user_data);
     clone.resources.disk_bytes = source.resources.disk_bytes;
@@ -122,6 +124,13 @@ async fn build_clone_records(
         }
         volumes.push(volume);
     }
+    let further_volumes = source
+        .volumes
+        .iter()
+        .filter(is_included)
+        .filter(|volume| !volume.boot);
+    let volume_options = further_volumes.map(|volume| source.options_of_volume(volume.id));
+    clone.disk_options = stored_options([source.options_of_disk(0)].into_iter().chain(volume_options));
     clone.snapshots.clone_source = Some(CloneSource {
         vm: source.id,
         snapshot: source_snapshot.map(|source_snapshot| source_snapshot.id),

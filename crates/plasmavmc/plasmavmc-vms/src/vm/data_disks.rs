@@ -57,14 +57,16 @@ async fn grow(
     request: &DataDisk,
 ) -> Result<(), ApiError> {
     // As at creation, the size of a disk with an image is a minimum.
-    let size_bytes = match &request.image {
+    let requested_bytes = match &request.image {
         Some(image) => {
             check_same_image(cx.scope, disk, image).await?;
-            volume_size(request.size_bytes.max(disk.size_bytes))?
+            request.size_bytes.max(disk.size_bytes)
         }
-        None => volume_size(request.size_bytes)?,
+        None => request.size_bytes,
     };
-    if size_bytes == disk.size_bytes {
+    let size_bytes = volume_size(requested_bytes)?;
+    // An imported disk may have a size that is not a whole number of MiB.
+    if requested_bytes == disk.size_bytes || size_bytes == disk.size_bytes {
         return Ok(());
     }
     if size_bytes < disk.size_bytes {

@@ -239,6 +239,7 @@ fn describe(record: &VmRecord, export: &Export) -> Description {
         network: port
             .network
             .map_or_else(|| SHARED_NETWORK.to_owned(), |network| network.name.to_string()),
+        options: Default::default(),
     });
     let mut description = Description {
         name: record.name.to_string(),
@@ -275,6 +276,7 @@ fn describe(record: &VmRecord, export: &Export) -> Description {
             bus: described_bus(bus_setting),
             serial,
             size_bytes: info.size_bytes,
+            options: Default::default(),
         });
     }
 

@@ -6,6 +6,7 @@ mod constraints;
 pub mod container;
 pub mod create;
 mod data_disks;
+pub mod disk_list;
 pub mod expiry;
 pub mod explain;
 pub mod export;

@@ -38,6 +38,8 @@ pub struct RootDisk {
     /// A guard that fails the transaction if the image has changed since it was read.
     image_guard: WriteSet,
     kind: Kind,
+    /// The size of a new root volume is rounded up to a multiple of this.
+    size_unit_bytes: u64,
     /// What a VM without firmware boots.
     pub boot: Boot,
 }
@@ -90,6 +92,9 @@ impl RootDisk {
             .guards
             .extend(boot.image_guards.guards.iter().cloned());
         root.boot = boot;
+        if request.exact_disk_sizes {
+            root.size_unit_bytes = SECTOR_BYTES;
+        }
         Ok(root)
     }
 
@@ -107,6 +112,7 @@ impl RootDisk {
             image_guard: WriteSet::from_guards(vec![unchanged(&image.value.key(), image.revision)]),
             image: Some(ImageReference::from(&image.value)),
             kind,
+            size_unit_bytes: MIB,
             boot: Boot::default(),
         })
     }
@@ -127,6 +133,7 @@ impl RootDisk {
             min_size_bytes: 0,
             image_guard: WriteSet::default(),
             kind,
+            size_unit_bytes: MIB,
             boot: Boot::default(),
         })
     }
@@ -148,8 +155,13 @@ impl RootDisk {
             image_guard: WriteSet::default(),
             image,
             kind: Kind::ExistingVolume(Box::new(volume)),
+            size_unit_bytes: MIB,
             boot: Boot::default(),
         })
+    }
+
+    const fn volume_size(&self, disk_bytes: u64) -> u64 {
+        disk_bytes.next_multiple_of(self.size_unit_bytes)
     }
 
     /// Returns the storage class of the root volume, or `None` if the root disk is not a volume.
@@ -171,7 +183,7 @@ impl RootDisk {
             placement.image = Some(image.sha256.clone());
         }
         if let Kind::NewVolume { pool: Some(pool), .. } = &self.kind {
-            let size_bytes = round_up_to_mib(placement.resources.disk_bytes);
+            let size_bytes = self.volume_size(placement.resources.disk_bytes);
             placement.pools.insert(pool.clone(), size_bytes);
         }
         if let Some(class) = self.volume_class() {
@@ -206,7 +218,7 @@ impl RootDisk {
                 let added_volumes = 1;
                 inputs
                     .limits
-                    .admit_volume(used, added_volumes, round_up_to_mib(disk_bytes))
+                    .admit_volume(used, added_volumes, self.volume_size(disk_bytes))
             }
             Kind::LocalFile | Kind::ExistingVolume(_) => Ok(used),
         }
@@ -226,7 +238,7 @@ impl RootDisk {
         match &self.kind {
             Kind::LocalFile => Ok(self.image_guard.clone()),
             Kind::NewVolume { class, pool } => {
-                let mut volume = Volume::new_attached(vm.id, node, round_up_to_mib(disk_bytes));
+                let mut volume = Volume::new_attached(vm.id, node, self.volume_size(disk_bytes));
                 volume.class = *class;
                 volume.node = (*class == StorageClass::Local).then(|| node.to_owned());
                 volume.pool.clone_from(pool);
@@ -301,7 +313,7 @@ impl RootDisk {
             return Ok(());
         }
 
-        check_volume_size(round_up_to_mib(validated.resources.disk_bytes))
+        check_volume_size(validated.resources.disk_bytes.next_multiple_of(MIB))
             .map_err(|error| volume_error(&error))?;
         if let Some(existing) = scope.store.volume_by_name(scope.project.id, vm).await? {
             if existing.value.volume.deleting {
@@ -322,9 +334,4 @@ impl RootDisk {
         }
         Ok(())
     }
-}
-
-/// Rounds a size up to whole MiB, as volumes require.
-const fn round_up_to_mib(bytes: u64) -> u64 {
-    bytes.div_ceil(MIB) * MIB
 }

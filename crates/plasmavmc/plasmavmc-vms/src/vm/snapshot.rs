@@ -399,6 +399,7 @@ pub(crate) async fn plan_rollback(
 
     // Raising the boot generation makes a running guest boot again, from the rolled-back disks.
     vm.boot_generation = vm.generation;
+    vm.renew_generation_id();
     vm.paused = false;
     // Older servers cannot read a new kind, so `Start` is stored.
     let mut operation = cx

@@ -19,9 +19,10 @@ use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::vm::config::required_features;
+use plasmavmc_store::vm::identity::new_generation_id;
 use plasmavmc_store::vm::update::rename_vm_writes;
 
-use super::{constraints, data_disks, resize, settings, validate};
+use super::{constraints, data_disks, disk_list, resize, settings, validate};
 use crate::change::{Context, PlannedChange};
 use crate::error::{invalid, precondition, vm_name_taken, volume_error};
 use crate::placement::{devices, platform};
@@ -68,6 +69,14 @@ pub(super) async fn apply(
             .hint("`GET /openapi.json` describes the API")
     })?;
     platform::resolve_aliases(scope.store, &mut new.settings).await?;
+    let hypervisor = old.hypervisor.as_str();
+    if let Some(disks) = &request.disks {
+        new.disk_options = disk_list::resolve(scope, hypervisor, disks, &mut new.settings).await?;
+    }
+    if request.new_generation_id {
+        disk_list::require_support(scope, hypervisor, "a generation ID").await?;
+        new.generation_id = Some(new_generation_id());
+    }
 
     let validated = validate::update(app, &new, request)?;
     if let Some(description) = &request.description {
@@ -91,6 +100,9 @@ pub(super) async fn apply(
         Some(disks) => data_disks::apply(cx, view, &mut new, disks).await?,
         None => WriteSet::default(),
     };
+    if request.disks.is_some() {
+        disk_list::check_no_surplus_options(&new)?;
+    }
 
     let device_writes = if request.settings.contains_key("devices") {
         devices::update(scope, old, &mut new).await?
@@ -103,8 +115,8 @@ pub(super) async fn apply(
 /// Applies an earlier `config` to a VM whose disks are being replaced with earlier ones.
 ///
 /// The VM takes the size, guest data, restart policy and settings of `config`, except that the root disk
-/// never shrinks. The VM keeps its name, labels, network, devices, high availability, deletion protection
-/// and the size of its boot volume.
+/// never shrinks. The VM keeps its name, labels, network, devices, disk options, high availability,
+/// deletion protection and the size of its boot volume.
 ///
 /// Returns the next generation of the record, and the writes that must be committed with it.
 pub async fn reconfigure(
@@ -253,6 +265,8 @@ fn affects_node(old: &VmRecord, new: &VmRecord) -> bool {
         || old.user_data != new.user_data
         || old.resources != new.resources
         || old.volumes != new.volumes
+        || old.disk_options != new.disk_options
+        || old.generation_id != new.generation_id
         || old.ha != new.ha
         || old.restart != new.restart
         || old.cdroms != new.cdroms

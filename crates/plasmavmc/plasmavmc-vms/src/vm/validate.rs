@@ -22,10 +22,10 @@ use plasmavmc_client::settings::{VmConfig, VmSettings};
 use plasmavmc_client::types::RestartPolicy;
 use plasmavmc_client::update::VmUpdate;
 use plasmavmc_core::device::MAX_DEVICES;
-use plasmavmc_core::nic::MAX_PLUGGED_DEVICES;
-use plasmavmc_core::{Hypervisor, Limits, RawRequest, VmRequest};
+use plasmavmc_core::{Hypervisor, Limits, MAX_VOLUMES_OF_VM, RawRequest, VmRequest};
 use plasmavmc_store::records::VmRecord;
 
+use super::disk_list;
 use super::root_disk::RootDisk;
 use super::settings::MAX_STOP_TIMEOUT_S;
 use crate::error::{invalid, validation_error};
@@ -35,14 +35,16 @@ use crate::{App, Scope};
 const MIB: u64 = 1 << 20;
 
 const MAX_DESCRIPTION_BYTES: usize = 8 << 10;
-const MAX_START_ORDER: u32 = 9999;
-const MAX_START_DELAY_S: u32 = 3600;
+pub(super) const MAX_START_ORDER: u32 = 9999;
+pub(super) const MAX_START_DELAY_S: u32 = 3600;
 /// OVMF does not start with less memory than this.
 const MIN_UEFI_MEMORY_BYTES: u64 = 128 << 20;
 
 /// This much memory and the address space that QEMU reserves fit together into QEMU's default of 40 physical
 /// address bits.
 const MAX_HOTPLUG_MEMORY_BYTES: u64 = 512 << 30;
+/// One for each volume, and one for all further volumes.
+const MAX_VOLUME_BUSES: usize = MAX_VOLUMES_OF_VM + 1;
 const MAX_PLATFORM_NAME_BYTES: usize = 64;
 
 /// A creation request that has passed validation.
@@ -61,7 +63,9 @@ pub(super) async fn creation(
     scope: &Scope<'_>,
     request: &VmConfig,
 ) -> Result<ValidCreation, ApiError> {
-    let config = platform::resolve_request(app, scope.store, request).await?;
+    let mut config = platform::resolve_request(app, scope.store, request).await?;
+    config.disks =
+        disk_list::resolve(scope, &request.hypervisor, &request.disks, &mut config.settings).await?;
     let root = RootDisk::from_request(scope, &config).await?;
     check_restart_policy(config.ha, config.restart.unwrap_or_default())?;
     let raw = RawRequest {
@@ -206,9 +210,9 @@ fn check_hardware(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError>
         );
         return Err(invalid(message).hint("give it more with `--memory`"));
     }
-    if settings.volume_buses.len() > MAX_PLUGGED_DEVICES || settings.devices.len() > MAX_DEVICES {
+    if settings.volume_buses.len() > MAX_VOLUME_BUSES || settings.devices.len() > MAX_DEVICES {
         return Err(invalid(format!(
-            "a VM has at most {MAX_PLUGGED_DEVICES} volume buses and {MAX_DEVICES} passthrough devices"
+            "a VM has at most {MAX_VOLUME_BUSES} volume buses and {MAX_DEVICES} passthrough devices"
         )));
     }
     let drives = settings.cdrom_drives.unwrap_or(0);

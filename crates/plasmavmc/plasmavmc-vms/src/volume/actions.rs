@@ -253,11 +253,9 @@ pub async fn check_attachable(
     vm: &VmRecord,
     record: &VolumeRecord,
 ) -> Result<(), ApiError> {
-    let data_volumes = vm.volumes.iter().filter(|volume| !volume.boot);
-    if data_volumes.count() >= plasmavmc_core::MAX_VOLUMES_OF_VM {
-        return Err(volume_error(&VolumeRequestError::TooMany));
-    }
     let added_volumes = 1;
+    let volume_count = vm.further_disks().count() + added_volumes;
+    crate::vm::disk_list::check_volume_count(scope, vm.hypervisor.as_str(), volume_count).await?;
     draft::check_devices(vm, added_volumes)?;
     let class = record.volume.class;
     check_hypervisor_takes(scope, &vm.hypervisor, vm.ha, class).await?;

@@ -204,7 +204,11 @@ async fn validate(
         }
         requested_bytes => requested_bytes,
     };
-    check_volume_size(size_bytes).map_err(|reason| volume_error(&reason))?;
+    // A copy keeps the size of its source, which for an imported disk need not be a whole number of MiB.
+    let is_size_of_source = source.is_some() && size_bytes == min_bytes;
+    if !is_size_of_source {
+        check_volume_size(size_bytes).map_err(|reason| volume_error(&reason))?;
+    }
     Ok(ValidatedRequest {
         name,
         class,

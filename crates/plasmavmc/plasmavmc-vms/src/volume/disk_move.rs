@@ -39,6 +39,7 @@ use crate::jobs::Job;
 use crate::placement::pools;
 
 const MIB: u64 = 1 << 20;
+const SECTOR_BYTES: u64 = 512;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -172,8 +173,9 @@ async fn root_as_volume(cx: &Context<'_>, vm: &VmRecord) -> Result<VolumeRecord,
         .hint("use the hypervisor `kvm`"));
     }
     let node = vm.placement.node.as_str();
-    let size_bytes = vm.resources.disk_bytes.next_multiple_of(MIB);
-    check_volume_size(size_bytes).map_err(|reason| volume_error(&reason))?;
+    // The disk keeps its size, which for an imported disk need not be a whole number of MiB.
+    let size_bytes = vm.resources.disk_bytes.next_multiple_of(SECTOR_BYTES).max(MIB);
+    check_volume_size(size_bytes.next_multiple_of(MIB)).map_err(|reason| volume_error(&reason))?;
 
     let name = root_volume_name(cx, vm).await?;
     Ok(VolumeRecord {

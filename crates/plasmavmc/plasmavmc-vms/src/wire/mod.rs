@@ -62,6 +62,8 @@ pub fn vm(view: &VmView, domain: &str) -> VmDetails {
         .data_disks()
         .map(|disk| VmDataDisk::new(disk.name.to_string(), disk.size_bytes))
         .collect();
+    details.disks = record.disk_list();
+    details.generation_id = record.generation_id.map(|id| id.to_string());
     details.platform = vm_platform(view);
     details.pool = record.boot_volume().and_then(|volume| volume.pool.clone());
     details.description.clone_from(&record.description);

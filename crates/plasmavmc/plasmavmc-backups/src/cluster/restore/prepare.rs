@@ -259,7 +259,7 @@ impl Preparation<'_> {
     /// its record and the copy of its data.
     fn required_size(&self, file: &str, size_bytes: u64) -> u64 {
         let file_bytes = self.handover.files.get(file).copied().unwrap_or(0);
-        // Volume sizes are whole MiB.
+        // A volume grows only to a whole number of MiB.
         let whole_mib_bytes = file_bytes - file_bytes % MIB;
         size_bytes.max(whole_mib_bytes)
     }
@@ -408,6 +408,7 @@ impl Preparation<'_> {
         vm.hold = None;
         if needs_import {
             let start = before.desired == Desired::Running && !lacks_disks && !is_drill;
+            vm.renew_generation_id();
             vm.hold = Some(StartHold {
                 id: RESTORE_HOLD_ID,
                 reason: "waiting for its disks from the cluster backup".to_owned(),

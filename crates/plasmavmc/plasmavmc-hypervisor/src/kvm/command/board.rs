@@ -4,7 +4,7 @@ use super::builder::{Board, Launch};
 use crate::kvm::host::query::MICROVM_MACHINE;
 use crate::kvm::migration::MachineAbi;
 use crate::kvm::names::SCREEN;
-use crate::kvm::ports::ROOT_PORTS;
+use crate::kvm::ports::{EXTRA_PORTS, ROOT_PORTS};
 use crate::kvm::sandbox::Access;
 use crate::{AcceleratorKind, DirectBoot, HypervisorError};
 
@@ -41,6 +41,9 @@ fn add_q35(launch: &mut Launch<'_>, incoming: Option<&MachineAbi>) {
         );
         launch.add(&["-device", &device]);
     }
+    if launch.profile.guest.extra_ports {
+        add_extra_ports(launch);
+    }
     // The target of a migration gets a screen only if its source has one.
     if incoming.is_none_or(|source| source.screen) {
         launch.add(&["-device", "VGA,vgamem_mb=8", "-vnc", &format!("unix:{SCREEN}")]);
@@ -48,6 +51,21 @@ fn add_q35(launch: &mut Launch<'_>, incoming: Option<&MachineAbi>) {
     if incoming.is_some() {
         // Wait for the migration's data, and stay paused once it has arrived.
         launch.add(&["-incoming", "defer", "-S"]);
+    }
+}
+
+fn add_extra_ports(launch: &mut Launch<'_>) {
+    const FUNCTIONS_PER_SLOT: usize = 8;
+    let addresses = ["0x14", "0x1e"]
+        .into_iter()
+        .flat_map(|slot| (0..FUNCTIONS_PER_SLOT).map(move |function| format!("{slot}.{function}")));
+    for (port, address) in EXTRA_PORTS.zip(addresses) {
+        // The I/O space has no room for so many ports, and a virtio disk on PCIe needs none of it.
+        let device = format!(
+            "pcie-root-port,id=rp{port},bus=pcie.0,addr={address},multifunction=on,chassis={},slot={port},io-reserve=0",
+            port + 1
+        );
+        launch.add(&["-device", &device]);
     }
 }
 

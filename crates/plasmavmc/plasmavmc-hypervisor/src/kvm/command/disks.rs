@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::builder::{BOOT_DISK_PORT, Board, Launch};
 use crate::files::utf8;
 use crate::kvm::names::{DISK, RESCUE_DISK, ROOT};
-use crate::kvm::ports::ROOT_PORTS;
+use crate::kvm::ports::{BASIC_VOLUME_PORTS, EXTRA_PORTS, ROOT_PORTS};
 use crate::kvm::{buses, layers, volumes};
 use crate::microvm::EXCHANGE_FILE;
 use crate::{DiskSpec, HypervisorError};
@@ -88,12 +88,23 @@ pub(super) fn add_volumes(launch: &mut Launch<'_>) -> Result<(), HypervisorError
                 // On SATA and SCSI, disk 0 is the root disk.
                 let sata_or_scsi_port = buses::port(bus, index + 1);
                 // A virtio disk gets a PCIe port instead.
-                sata_or_scsi_port.unwrap_or_else(|| board.bus(FIRST_VOLUME_PORT + index))
+                sata_or_scsi_port.unwrap_or_else(|| board.bus(volume_port(index)))
             }
         };
-        launch.device(volumes::device(volume, &port));
+        let mut device = volumes::device(volume, &port);
+        if let Some(boot_index) = launch.spec.hardware.disk_boot_index(Some(&volume.id)) {
+            device["bootindex"] = boot_index.into();
+        }
+        launch.device(device);
     }
     Ok(())
+}
+
+const fn volume_port(index: usize) -> usize {
+    match index.checked_sub(BASIC_VOLUME_PORTS) {
+        None => FIRST_VOLUME_PORT + index,
+        Some(extra_index) => EXTRA_PORTS.start + extra_index,
+    }
 }
 
 fn overlay(name: &str, path: &Path, disk: &DiskSpec) -> Result<Value, HypervisorError> {

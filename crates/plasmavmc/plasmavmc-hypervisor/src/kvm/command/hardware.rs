@@ -7,7 +7,7 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::builder::Launch;
+use super::builder::{Launch, escape};
 use crate::files::utf8;
 use crate::kvm::host::hyper_v;
 use crate::kvm::{buses, cdrom, firmware, tpm};
@@ -18,8 +18,11 @@ pub(super) const SEED_DEVICE: &str = "ide-cd,bus=ide.3,drive=seed";
 pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let hardware = &launch.spec.hardware;
     add_firmware(launch)?;
-    for controller in buses::controllers(hardware) {
+    for controller in buses::controllers(hardware, &launch.profile) {
         launch.add(&["-device", &controller]);
+    }
+    if let Some(id) = launch.profile.guest.generation_id.clone() {
+        launch.add(&["-device", &format!("vmgenid,guid={}", escape(&id))]);
     }
     if hardware.tpm {
         launch.add(&["-chardev", &format!("socket,id=swtpm,path={}", tpm::SOCKET)]);
@@ -109,7 +112,7 @@ pub(super) fn boot_disk(hardware: &Hardware, mut device: Value) -> Value {
     if let Some(port) = buses::port(bus, root_disk_number) {
         device = buses::attach_to_port(device, &port);
     }
-    if let Some(index) = hardware.boot_index(BootDevice::Disk) {
+    if let Some(index) = hardware.disk_boot_index(None) {
         device["bootindex"] = index.into();
     }
     device

@@ -2,7 +2,7 @@
 //!
 //! The target of a live migration must create the same devices at the same PCI addresses as the source. QEMU
 //! assigns free slots in command-line order, so a new kind of device on `pcie.0` needs a fixed `addr`: an
-//! unused slot from 0x14 to 0x1e. The device must be left out for an incoming guest that was started without
+//! unused function of a slot from 0x14 to 0x1e. The device must be left out for an incoming guest that was started without
 //! it.
 
 mod board;

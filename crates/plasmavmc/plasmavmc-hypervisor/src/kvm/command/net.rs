@@ -6,7 +6,7 @@ use std::io;
 use super::builder::{Board, Launch, NIC_PORT};
 use super::disks::FIRST_VOLUME_PORT;
 use crate::kvm::nics::{self, VHOST_NET};
-use crate::kvm::ports::ROOT_PORTS;
+use crate::kvm::ports::{BASIC_VOLUME_PORTS, ROOT_PORTS};
 use crate::{Forward, HypervisorError, NetBackend, tap};
 
 /// Adds the primary NIC, and records its actual number of queues for a later migration.
@@ -58,7 +58,7 @@ pub(super) fn add_secondary(launch: &mut Launch<'_>) -> Result<(), HypervisorErr
         .collect();
 
     // Of the ports that volumes leave free, those that a NIC prefers are reserved, and the others are spare.
-    let first_free_port = FIRST_VOLUME_PORT + spec.volumes.len();
+    let first_free_port = FIRST_VOLUME_PORT + spec.volumes.len().min(BASIC_VOLUME_PORTS);
     let free_ports = (first_free_port..ROOT_PORTS).map(|port| launch.board.bus(port));
     let (reserved, mut spare): (Vec<String>, Vec<String>) =
         free_ports.partition(|port| preferred_ports.contains(port));

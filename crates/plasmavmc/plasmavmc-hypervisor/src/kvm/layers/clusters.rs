@@ -12,10 +12,16 @@ use std::path::Path;
 use plasmavmc_core::MAX_DISK_BYTES;
 
 use super::header::CLUSTER_BYTES;
+use super::tuning;
 
 pub(super) const ENTRY_BYTES: u64 = 8;
-const L2_ENTRIES: u64 = CLUSTER_BYTES / ENTRY_BYTES;
-const MAX_L2_TABLES: u64 = MAX_DISK_BYTES / CLUSTER_BYTES / L2_ENTRIES;
+/// The layers are compared in *blocks* of [`CLUSTER_BYTES`]. A *region* is the blocks whose entries fill
+/// [`CLUSTER_BYTES`]: one L2 table, or half of one with subclusters.
+const REGION_BLOCKS: u64 = CLUSTER_BYTES / ENTRY_BYTES;
+const MAX_REGIONS: u64 = MAX_DISK_BYTES / CLUSTER_BYTES / REGION_BLOCKS;
+const SUBCLUSTER_BYTES: u64 = 4096;
+/// The incompatible feature bit of a layer with subclusters.
+pub(super) const EXTENDED_L2: u64 = 1 << 4;
 /// The bits of an L1 or L2 entry that hold an offset in the file.
 pub(super) const OFFSET_MASK: u64 = 0x00ff_ffff_ffff_fe00;
 /// The flag of an L2 entry for a cluster of zeros.
@@ -30,9 +36,42 @@ pub(super) struct Growth {
     pub(super) child_bytes: u64,
 }
 
+/// The state of a block, with one bit for each 4 KiB.
+#[derive(Clone, Copy, Default)]
+struct Block {
+    /// The layer stores data.
+    data: u16,
+    /// The layer stores data or zeros, which hide the backing file.
+    hiding: u16,
+}
+
+impl Block {
+    fn from_entry(entry: u64) -> Self {
+        let has_data = entry & OFFSET_MASK != 0 && entry & READS_AS_ZEROS == 0;
+        Self {
+            data: if has_data { u16::MAX } else { 0 },
+            hiding: if entry == UNALLOCATED { 0 } else { u16::MAX },
+        }
+    }
+
+    /// Returns the two blocks of a cluster. The low half of `bitmap` marks its subclusters with data, and the
+    /// high half those with zeros.
+    fn from_bitmap(bitmap: u64) -> [Self; 2] {
+        [0, 16].map(|shift| {
+            let data = (bitmap >> shift) as u16;
+            let zeros = (bitmap >> (32 + shift)) as u16;
+            Self {
+                data,
+                hiding: data | zeros,
+            }
+        })
+    }
+}
+
 struct ClusterTables {
     file: File,
     l1: Vec<u64>,
+    has_subclusters: bool,
 }
 
 /// Reads `count` big-endian 64-bit words.
@@ -47,25 +86,63 @@ pub(super) fn read_entries(file: &File, offset: u64, count: u64) -> io::Result<V
 impl ClusterTables {
     fn open(path: &Path) -> io::Result<Self> {
         let file = File::open(path)?;
-        // The start of the header is read as 64-bit words. `cluster_bits` (at byte 20) and `l1_size` (at byte
-        // 36) have 32 bits, and are the low half of their word.
-        let header_words = 6;
+        // The start of the header is read as 64-bit words. `version` (at byte 4), `cluster_bits` (at byte 20)
+        // and `l1_size` (at byte 36) have 32 bits, and are the low half of their word.
+        let header_words = 10;
         let header = read_entries(&file, 0, header_words)?;
+        let version = header[0] & 0xffff_ffff;
         let cluster_bits = header[2] & 0xffff_ffff;
         let l1_size = header[4] & 0xffff_ffff;
         let l1_offset = header[5];
-        if cluster_bits != u64::from(CLUSTER_BYTES.ilog2()) {
-            return Err(io::Error::other("a layer's cluster size is not 64 KiB"));
+        let incompatible_features = header[9];
+        let has_subclusters = version >= 3 && incompatible_features & EXTENDED_L2 != 0;
+        let cluster_bytes = if has_subclusters {
+            tuning::CLUSTER_BYTES
+        } else {
+            CLUSTER_BYTES
+        };
+        if cluster_bits != u64::from(cluster_bytes.ilog2()) {
+            return Err(io::Error::other("a layer has an unexpected cluster size"));
         }
-        let l1 = read_entries(&file, l1_offset, l1_size.min(MAX_L2_TABLES))?;
-        Ok(Self { file, l1 })
+        let l1 = read_entries(&file, l1_offset, l1_size.min(MAX_REGIONS))?;
+        Ok(Self {
+            file,
+            l1,
+            has_subclusters,
+        })
     }
 
-    /// Reads an L2 table. Returns no entries if the table is not allocated.
-    fn read_l2(&self, index: usize) -> io::Result<Vec<u64>> {
-        match self.l1.get(index).map_or(0, |entry| entry & OFFSET_MASK) {
-            0 => Ok(Vec::new()),
-            offset => read_entries(&self.file, offset, L2_ENTRIES),
+    const fn regions_per_table(&self) -> usize {
+        if self.has_subclusters { 2 } else { 1 }
+    }
+
+    fn region_count(&self) -> usize {
+        self.l1.len() * self.regions_per_table()
+    }
+
+    /// Returns no blocks if the region's table is not allocated.
+    fn read_region(&self, region: usize) -> io::Result<Vec<Block>> {
+        let l1_entry = self.l1.get(region / self.regions_per_table());
+        let table_offset = l1_entry.map_or(0, |entry| entry & OFFSET_MASK);
+        if table_offset == 0 {
+            return Ok(Vec::new());
+        }
+        let offset_in_table = (region % self.regions_per_table()) as u64 * CLUSTER_BYTES;
+        let words = read_entries(&self.file, table_offset + offset_in_table, REGION_BLOCKS)?;
+        if !self.has_subclusters {
+            return Ok(words.into_iter().map(Block::from_entry).collect());
+        }
+        let (entries, _remainder) = words.as_chunks::<2>();
+        let bitmaps = entries.iter().map(|[_offset, bitmap]| *bitmap);
+        Ok(bitmaps.flat_map(Block::from_bitmap).collect())
+    }
+
+    /// Returns the space that this layer needs to store the given parts of a block.
+    fn bytes_to_store(&self, parts: u16) -> u64 {
+        match parts {
+            0 => 0,
+            _ if self.has_subclusters => u64::from(parts.count_ones()) * SUBCLUSTER_BYTES,
+            _ => CLUSTER_BYTES,
         }
     }
 }
@@ -74,29 +151,62 @@ pub(super) fn growth(parent: &Path, child: &Path) -> io::Result<Growth> {
     let parent = ClusterTables::open(parent)?;
     let child = ClusterTables::open(child)?;
     let mut growth = Growth::default();
-    let has_data = |entry: u64| entry & OFFSET_MASK != 0 && entry & READS_AS_ZEROS == 0;
 
-    for index in 0..parent.l1.len().max(child.l1.len()) {
-        let parent_table = parent.read_l2(index)?;
-        let child_table = child.read_l2(index)?;
-        // An L2 table that only one layer has takes a cluster in the other.
-        if parent_table.is_empty() && !child_table.is_empty() {
+    for region in 0..parent.region_count().max(child.region_count()) {
+        let parent_blocks = parent.read_region(region)?;
+        let child_blocks = child.read_region(region)?;
+        // An L2 table that only one layer has takes space in the other.
+        if parent_blocks.is_empty() && !child_blocks.is_empty() {
             growth.parent_bytes += CLUSTER_BYTES;
         }
-        if child_table.is_empty() && !parent_table.is_empty() {
+        if child_blocks.is_empty() && !parent_blocks.is_empty() {
             growth.child_bytes += CLUSTER_BYTES;
         }
-        for slot in 0..parent_table.len().max(child_table.len()) {
-            let parent_entry = parent_table.get(slot).copied().unwrap_or(UNALLOCATED);
-            let child_entry = child_table.get(slot).copied().unwrap_or(UNALLOCATED);
-            if has_data(child_entry) && !has_data(parent_entry) {
-                growth.parent_bytes += CLUSTER_BYTES;
-            }
-            // A cluster that the child has written or zeroed hides the parent's.
-            if has_data(parent_entry) && child_entry == UNALLOCATED {
-                growth.child_bytes += CLUSTER_BYTES;
-            }
+        for index in 0..parent_blocks.len().max(child_blocks.len()) {
+            let parent_block = parent_blocks.get(index).copied().unwrap_or_default();
+            let child_block = child_blocks.get(index).copied().unwrap_or_default();
+            growth.parent_bytes += parent.bytes_to_store(child_block.data & !parent_block.data);
+            growth.child_bytes += child.bytes_to_store(parent_block.data & !child_block.hiding);
         }
     }
     Ok(growth)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    const PLAIN: &str = "cluster_size=64k";
+    const SUBCLUSTERS: &str = "extended_l2=on,cluster_size=128k";
+
+    #[test]
+    fn growth_counts_what_each_layer_lacks_in_its_own_units() {
+        let dir = tempfile::tempdir().unwrap();
+        // The writes are in the second half of the first table with subclusters. The child overwrites 4 KiB of
+        // the parent's 128 KiB, zeroes 64 KiB of them, and has 4 KiB of its own.
+        let script = "
+            qemu-img create -q -f qcow2 -o $0 parent 2G
+            qemu-io -c 'write 600M 128k' parent
+            qemu-img create -q -f qcow2 -o $1 -F qcow2 -b parent child
+            qemu-io -c 'write 600M 4k' -c 'write -z 614464k 64k' -c 'write 700M 4k' child";
+        // The plain parent has no table for the first 512 MiB, which the child's table covers.
+        for (parent_format, child_format, parent_kib, child_kib) in [
+            (PLAIN, PLAIN, 64, 0),
+            (PLAIN, SUBCLUSTERS, 64 + 64, 60),
+            (SUBCLUSTERS, SUBCLUSTERS, 4, 60),
+        ] {
+            let mut shell = Command::new("sh");
+            shell.args(["-ec", script, parent_format, child_format]);
+            let output = shell.current_dir(dir.path()).output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+            let growth = growth(&dir.path().join("parent"), &dir.path().join("child")).unwrap();
+            assert_eq!(
+                (growth.parent_bytes >> 10, growth.child_bytes >> 10),
+                (parent_kib, child_kib),
+                "{parent_format} below {child_format}"
+            );
+        }
+    }
 }

@@ -199,6 +199,7 @@ impl LayeredDisk {
         remove_file(&partial_file)?;
         // With `-u`, `qemu-img` does not open the parent, which a running QEMU may have locked.
         let mut args = ["create", "-q", "-u", "-f", "qcow2"].map(OsStr::new).to_vec();
+        args.extend(super::overlay_options().iter().map(OsStr::new));
         args.extend(["-F", "qcow2", "-b", parent.as_str()].map(OsStr::new));
         args.extend([partial_file.as_os_str(), OsStr::new(&size)]);
         let result = qemu_img(&args, HEADER_TIMEOUT).await;

@@ -10,24 +10,30 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
-use super::{Chain, alias, header};
+use super::{Chain, alias, header, tuning};
 use crate::files::utf8;
 use crate::{HypervisorError, ImageFormat};
 
 /// A node name has at most 31 characters, of which a volume's name takes 27.
 const COUNTER_DIGITS: usize = 4;
-/// The L2 cache of a frozen layer or image. The active layer keeps QEMU's default, which grows with the disk
-/// up to 32 MiB.
-const FROZEN_CACHE_BYTES: u64 = 1 << 20;
+/// The L2 cache of the lowest [`LARGE_CACHE_FILES`] files of a chain, which covers 128 GiB. QEMU takes only as
+/// much of a cache as the file's tables need. The active layer keeps QEMU's default of up to 32 MiB.
+const LARGE_CACHE_MIB: u64 = 16;
+/// A base image, and eleven snapshots.
+const LARGE_CACHE_FILES: usize = 12;
+/// The L2 cache of each further frozen layer.
+const SMALL_CACHE_MIB: u64 = 1;
 /// Upper bound on QEMU's metadata caches for one disk: 32 MiB each for the active layer and for the target of
-/// a backup or merge, plus 2 MiB per frozen layer for its L2 cache, L1 table and refcounts.
-pub(in crate::kvm) const DISK_CACHES_MIB: u64 = 2 * 32 + 2 * super::MAX_DEPTH as u64;
+/// a backup or merge, the L2 caches of the frozen layers, and 1 MiB per layer for its L1 table and refcounts.
+pub(in crate::kvm) const DISK_CACHES_MIB: u64 = 2 * 32
+    + LARGE_CACHE_FILES as u64 * (LARGE_CACHE_MIB - SMALL_CACHE_MIB)
+    + super::MAX_DEPTH as u64 * (SMALL_CACHE_MIB + 1);
 
 /// Whether the guest writes to a node. A base image counts as frozen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum LayerRole {
     Active,
-    Frozen,
+    Frozen { files_below: usize },
 }
 
 /// Returns the `blockdev-add` options for a disk and its whole backing chain.
@@ -53,11 +59,17 @@ pub fn blockdev(
         let Some((path, format)) = image else {
             return Err(header::damaged(active, "it names an unexpected backing file"));
         };
-        backing = node(path, format, LayerRole::Frozen, Value::Null)?;
+        backing = node(path, format, LayerRole::Frozen { files_below: 0 }, Value::Null)?;
     }
-    for layer in chain.frozen.iter().rev() {
+    let image_count = usize::from(chain.image.is_some());
+    for (files_below, layer) in (image_count..).zip(chain.frozen.iter().rev()) {
         let layer_alias = alias::ensure(&active.with_file_name(layer.as_str()))?;
-        backing = node(&layer_alias, ImageFormat::Qcow2, LayerRole::Frozen, backing)?;
+        backing = node(
+            &layer_alias,
+            ImageFormat::Qcow2,
+            LayerRole::Frozen { files_below },
+            backing,
+        )?;
     }
     active_node(name, &alias::ensure(active)?, backing)
 }
@@ -74,15 +86,22 @@ pub(super) fn layer_options(role: LayerRole) -> Value {
 }
 
 fn options(format: ImageFormat, role: LayerRole) -> Value {
-    let read_only = role == LayerRole::Frozen;
+    let read_only = role != LayerRole::Active;
     let mut node = json!({
         "driver": format.as_str(), "read-only": read_only,
         // QEMU's commit job writes trimmed ranges as plain zeroes. Without detection, a merge would allocate
         // them.
         "discard": "unmap", "detect-zeroes": "unmap",
     });
-    if read_only && format == ImageFormat::Qcow2 {
-        node["l2-cache-size"] = FROZEN_CACHE_BYTES.into();
+    if let LayerRole::Frozen { files_below } = role
+        && format == ImageFormat::Qcow2
+    {
+        let cache_mib = if files_below < LARGE_CACHE_FILES && tuning::is_enabled() {
+            LARGE_CACHE_MIB
+        } else {
+            SMALL_CACHE_MIB
+        };
+        node["l2-cache-size"] = (cache_mib << 20).into();
     }
     node
 }

@@ -10,7 +10,8 @@ use std::path::{Path, PathBuf};
 use super::LayerName;
 use crate::{HypervisorError, ImageFormat};
 
-/// The qcow2 cluster size. The first cluster holds the header, its extensions and the backing file name.
+/// The cluster size of a layer without subclusters. The header, its extensions and the backing file name lie
+/// within this many bytes.
 pub(super) const CLUSTER_BYTES: u64 = 64 << 10;
 const BACKING_FORMAT_EXTENSION: u64 = 0xe279_2aca;
 const END_OF_EXTENSIONS: u64 = 0;

@@ -15,7 +15,7 @@ use std::time::SystemTime;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::Chain;
-use super::clusters::{ENTRY_BYTES, OFFSET_MASK, READS_AS_ZEROS, read_entries};
+use super::clusters::{ENTRY_BYTES, EXTENDED_L2, OFFSET_MASK, READS_AS_ZEROS, read_entries};
 use super::header::{be32, be64};
 use crate::HypervisorError;
 
@@ -37,7 +37,6 @@ const REFCOUNT_ORDER_AT: u64 = 96;
 /// The incompatible feature bits. The reference counts of a dirty file may be outdated.
 const DIRTY: u64 = 1 << 0;
 const CORRUPT: u64 = 1 << 1;
-const EXTENDED_L2: u64 = 1 << 4;
 /// The flag of an entry whose cluster has one reference.
 const COPIED: u64 = 1 << 63;
 /// The flag of an L2 entry for a compressed cluster.

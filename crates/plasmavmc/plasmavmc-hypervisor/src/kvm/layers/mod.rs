@@ -33,6 +33,7 @@ mod pin;
 mod plan;
 mod relocate;
 mod tree;
+mod tuning;
 
 pub use crate::live_disks::LiveLayers;
 pub use chain::{Chain, largest_layer_bytes};
@@ -44,3 +45,5 @@ pub(super) use live::disk_name;
 pub use pin::Pin;
 pub(super) use relocate::RELOCATE;
 pub use tree::{LayerName, MAX_DEPTH, Step, Tree};
+pub use tuning::enable_tuning;
+pub(super) use tuning::overlay_options;

@@ -82,7 +82,7 @@ impl KvmMachine {
             .map(drop)
     }
 
-    /// Reopens the layer below `active` read-only and with a small cache, if it was opened for writing. A
+    /// Reopens the layer below `active` read-only and with a smaller cache, if it was opened for writing. A
     /// failure only wastes memory, so it is logged and ignored.
     pub(super) async fn freeze_parent(&mut self, active: &str) -> Result<(), HypervisorError> {
         let chain = self.chain_nodes(active).await?;
@@ -95,7 +95,8 @@ impl KvmMachine {
         if has_generated_name {
             return Ok(());
         }
-        if let Err(error) = self.reopen(node, LayerRole::Frozen).await {
+        let files_below = chain.len() - 2;
+        if let Err(error) = self.reopen(node, LayerRole::Frozen { files_below }).await {
             tracing::warn!(%error, node = node.name, "cannot shrink the cache of a frozen layer");
         }
         Ok(())

@@ -23,6 +23,7 @@ use crate::error::timed_out;
 use crate::files::remove_file;
 use crate::kvm::jobs::JOB_POLL_INTERVAL;
 use crate::kvm::machine::KvmMachine;
+use crate::kvm::mirror::COPY_MODE;
 use crate::live_disks::Mirrors;
 use crate::{DiskId, HypervisorError, Machine, VolumeDisk};
 
@@ -69,7 +70,7 @@ impl KvmMachine {
         };
         let job = json!({
             "job-id": RELOCATE, "device": source_node, "target": target_node, "sync": sync,
-            "auto-finalize": false, "auto-dismiss": false,
+            "copy-mode": COPY_MODE, "auto-finalize": false, "auto-dismiss": false,
         });
         let no_base_image = None;
         let target = graph::blockdev(&target_node, &to.path, no_base_image)?;

@@ -160,10 +160,14 @@ impl Fixture {
         self.fill_disk(&created.id.to_string(), fill);
     }
 
-    /// Finalizes the upgrade, which renames need, and then renames volumes in the given order.
-    async fn rename_volumes(&self, renames: &[(&str, &str)]) {
+    async fn finalize_upgrade(&self) {
         let level = json!(FeatureLevelRecord::NEWEST).to_string();
         self.cluster.store.put(feature_level::KEY, level).await.unwrap();
+    }
+
+    /// Finalizes the upgrade, which renames need, and then renames volumes in the given order.
+    async fn rename_volumes(&self, renames: &[(&str, &str)]) {
+        self.finalize_upgrade().await;
         for (old, new) in renames {
             let update = body(json!({"name": new}));
             self.client

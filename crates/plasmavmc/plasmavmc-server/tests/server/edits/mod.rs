@@ -1,5 +1,6 @@
 //! Tests of changes in place. Every request is first sent as a dry run, which must give the same verdict.
 
+mod disk_list;
 mod disks;
 mod networks;
 mod placement;

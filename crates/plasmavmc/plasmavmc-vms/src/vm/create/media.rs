@@ -28,6 +28,7 @@ use crate::image::contents::data_disk_name;
 use crate::image::usable::{usable_image, usable_iso};
 use crate::lookup::find_volume;
 use crate::placement::pools;
+use crate::vm::disk_list::check_volume_count;
 use crate::volume::actions::check_hypervisor_takes;
 use crate::volume::new_volume_id;
 use crate::{App, Scope};
@@ -176,6 +177,12 @@ impl Media {
                 "a VM is created with at most {MAX_DATA_DISKS} data disks and volumes"
             )));
         }
+        check_volume_count(
+            scope,
+            validated.hypervisor.as_str(),
+            disks.len() + boot.volumes.len(),
+        )
+        .await?;
         if !disks.is_empty() {
             check_hypervisor_takes(scope, &validated.hypervisor, request.ha, class).await?;
         }
@@ -186,7 +193,11 @@ impl Media {
         }
         for (index, disk) in disks.iter().enumerate() {
             let name = data_disk_name(validated.name.as_str(), index);
-            media.add_disk(scope, &name, disk).await?;
+            let mut new_disk = media.new_disk(scope, &name, disk).await?;
+            if request.exact_disk_sizes {
+                new_disk.size_bytes = disk.size_bytes;
+            }
+            media.disks.push(new_disk);
         }
         Ok(media)
     }
@@ -232,7 +243,7 @@ impl Media {
             .find_map(|stored| stored.value.volume.node.as_ref())
     }
 
-    async fn add_disk(&mut self, scope: &Scope<'_>, name: &str, disk: &DataDisk) -> Result<(), ApiError> {
+    async fn new_disk(&mut self, scope: &Scope<'_>, name: &str, disk: &DataDisk) -> Result<Disk, ApiError> {
         let name: Name = name.parse().map_err(|_| {
             invalid(format!(
                 "the VM's data disk would be named `{name}`, which is too long"
@@ -249,8 +260,7 @@ impl Media {
 
         let (disk, image_guard) = Disk::from_request(scope, name, disk).await?;
         self.image_guards.guards.extend(image_guard.guards);
-        self.disks.push(disk);
-        Ok(())
+        Ok(disk)
     }
 
     /// Returns the quota usage after adding the data disks to `used`, or an error if that exceeds the quota.

@@ -7,7 +7,7 @@ use hearth_service::error::ApiError;
 use plasmavmc_client::container::{Container, ContainerImage, DEFAULT_KERNEL, Mount};
 use plasmavmc_client::hardware::ImageDefaults;
 use plasmavmc_client::settings::VmConfig;
-use plasmavmc_core::{Hypervisor, MAX_VOLUMES_OF_VM};
+use plasmavmc_core::{BASIC_VOLUMES_OF_VM, Hypervisor};
 use plasmavmc_store::records::{ContainerRecord, ImageRecord, ImageReference, MicroVm};
 use plasmavmc_store::{Store, Stored, WriteSet, unchanged};
 
@@ -227,9 +227,9 @@ fn check_container(container: &Container) -> Result<(), ApiError> {
 }
 
 fn check_mounts(mounts: &[Mount]) -> Result<(), ApiError> {
-    if mounts.len() > MAX_VOLUMES_OF_VM {
+    if mounts.len() > BASIC_VOLUMES_OF_VM {
         return Err(invalid(format!(
-            "a container has at most {MAX_VOLUMES_OF_VM} mounts"
+            "a container has at most {BASIC_VOLUMES_OF_VM} mounts"
         )));
     }
     let mut paths = BTreeSet::new();

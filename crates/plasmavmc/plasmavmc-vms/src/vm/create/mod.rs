@@ -113,6 +113,7 @@ pub async fn place(
     validate::description(&config.description)?;
     // An address that looks free may be in use on a node that has not reported its VMs yet.
     scope.store.check_all_reported().await?;
+    let generation_id = super::disk_list::first_generation_id(scope, &valid.hypervisor).await?;
 
     let create_alone_or_in_batch = async {
         let creation = PendingCreation {
@@ -124,6 +125,7 @@ pub async fn place(
             extension,
             ctx,
             id: VmId::from_uuid(uuid::Uuid::now_v7()),
+            generation_id,
         };
         // Without contention, create the VM directly.
         if let Some(_lock) = app.project_locks().try_acquire(scope.project.id) {
@@ -167,6 +169,7 @@ struct PendingCreation<'a> {
     extension: &'a CreationExtension<'a>,
     ctx: &'a OpContext,
     id: VmId,
+    generation_id: Option<uuid::Uuid>,
 }
 
 /// How one attempt to place and commit a VM has ended.
@@ -232,6 +235,7 @@ impl PendingCreation<'_> {
             && request.cdroms.is_empty()
             && request.settings.devices.is_empty()
             && request.data_disks.as_deref().unwrap_or_default().is_empty()
+            && request.disks.is_empty()
             && request.nics.is_empty()
             && request
                 .container
@@ -309,6 +313,7 @@ impl PendingCreation<'_> {
         let Some(media_writes) = media.attach_to(&mut vm, node_claims, node_capacity)? else {
             return Ok(AttemptOutcome::NodeFull);
         };
+        super::disk_list::check_no_surplus_options(&vm)?;
         let further_volumes = 0;
         check_devices(&vm, further_volumes)?;
         let device_writes = devices::claim_on_current_node(scope, &inventory, &mut vm).await?;
@@ -479,7 +484,10 @@ impl PendingCreation<'_> {
             network_mode,
             address: Ipv4Addr::UNSPECIFIED,
         };
-        new_record(self.scope, self.id, self.request, self.valid, image, placement)
+        VmRecord {
+            generation_id: self.generation_id,
+            ..new_record(self.scope, self.id, self.request, self.valid, image, placement)
+        }
     }
 }
 

@@ -90,6 +90,8 @@ pub(crate) fn new_record(
         disks: DiskState::new(),
         settings: request.settings.clone(),
         microvm: Default::default(),
+        disk_options: request.disks.clone(),
+        generation_id: None,
         expires_at_ms: request.ttl_s.map(|ttl_s| now_ms() + i64::from(ttl_s) * 1000),
     }
 }

@@ -10,6 +10,7 @@
 //! The upload is read as one stream, in which each disk and each file of firmware state is a *part*. The node
 //! calls the destination of a part an *item*.
 
+mod options;
 pub(crate) mod plan;
 mod upload;
 
@@ -123,6 +124,7 @@ async fn create_held_vm(job: &Job, ctx: &OpContext, plan: &ImportPlan) -> Result
             uuid,
             ..plan.identity.clone()
         });
+        vm.generation_id = plan.generation_id.or(vm.generation_id);
         vm.hold = Some(StartHold {
             id: job.record.id,
             reason: "being imported".to_owned(),
@@ -256,6 +258,8 @@ async fn release_hold(
         }
 
         vm.hold = None;
+        // The VM was created without protection, so that a failed import could delete it.
+        vm.settings.deletion_protection |= report.settings.deletion_protection;
         let serial_writes = identity::restore_serials(job.store(), &mut vm, &plan.identity).await?;
         let write_set = serial_writes
             .and(vm_rewrite(&view.record, &vm)?)

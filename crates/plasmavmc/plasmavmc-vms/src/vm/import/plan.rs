@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use feature_tables::tables::plasmavmc::DISK_LISTS;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
 use iam_client::OpContext;
@@ -12,6 +13,7 @@ use plasmavmc_client::nics::{self, NicCreate};
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_client::types::VmCreate;
 use plasmavmc_client::vm_transfer::{ImportedDisk, ImportedNic, VmImport, VmImportQuery};
+use plasmavmc_core::MIN_VOLUME_BYTES;
 use plasmavmc_core::nic::MacAddress;
 use plasmavmc_image::vm::{Bus, Description, Disk, Model, Nic};
 use plasmavmc_store::records::VmRecord;
@@ -46,6 +48,7 @@ const ANY_NIC: &str = "";
 /// Maximum number of nodes whose rejection is explained in an error.
 const MAX_LISTED_NODES: usize = 8;
 const MIB: u64 = 1 << 20;
+const SECTOR_BYTES: u64 = 512;
 /// Maximum length of a disk serial number on virtio and SATA.
 const MAX_SERIAL_BYTES: usize = 20;
 /// Maximum length of a derived name. It leaves room for a data disk's suffix, such as `-disk2`.
@@ -57,6 +60,10 @@ pub(super) struct ImportPlan {
     pub(super) config: VmConfig,
     /// What the guest keeps from the source: its UUID, disk serial numbers and some MAC addresses.
     pub(super) identity: Identity,
+    /// The source's VM generation ID, if the guest keeps it.
+    pub(super) generation_id: Option<uuid::Uuid>,
+    /// Whether the cluster allows boot indexes, disk limits and generation IDs.
+    pub(super) has_disk_lists: bool,
     pub(super) report: VmImport,
 }
 
@@ -93,28 +100,34 @@ impl ImportPlan {
             // The VM has no image, because the upload fills its disks.
             config: VmCreate::new(name, String::new()).into(),
             identity: Identity::from_uuid(VmId::from_uuid(uuid::Uuid::now_v7())),
+            generation_id: None,
+            has_disk_lists: scope.allows(&DISK_LISTS).await?,
             report: VmImport::default(),
         };
         plan.report.warnings.clone_from(&source.warnings);
         plan.set_machine(source, query)?;
+        plan.keep_vm_options(scope, &source.options).await?;
         plan.add_disks(source, query)?;
         let keeps_identity = if query.new_identity {
             false
         } else {
             plan.try_keep_identity(scope, source).await?
         };
+        plan.keep_generation_id(&source.options, keeps_identity);
         plan.add_nics(scope, source, query, keeps_identity).await?;
 
         let report = &mut plan.report;
         let config = &plan.config;
         report.name = config.name.clone();
         report.settings = config.settings.clone();
+        report.settings.deletion_protection = source.options.deletion_protection;
+        report.labels = config.labels.clone();
         report.vcpus = config.vcpus;
         report.memory_bytes = config.memory_bytes;
         Ok(plan)
     }
 
-    fn warn(&mut self, warning: impl Into<String>) {
+    pub(super) fn warn(&mut self, warning: impl Into<String>) {
         self.report.warnings.push(warning.into());
     }
 
@@ -132,6 +145,7 @@ impl ImportPlan {
         // A local root disk is requested by giving no class.
         config.volume_class = query.volume_class.clone().filter(|class| class != "local");
         config.start = false;
+        config.exact_disk_sizes = true;
         let settings = &mut config.settings;
         settings.firmware = source.uefi.then_some(Firmware::Uefi);
         settings.secure_boot = source.secure_boot.then_some(true);
@@ -161,11 +175,25 @@ impl ImportPlan {
                 .map(|(_, setting)| *setting);
             let mut bus = query.disk_bus.or(source_bus);
             let serial = self.keep_serial(disk);
-            let size_bytes = disk.size_bytes.next_multiple_of(MIB);
+            let size_bytes = disk
+                .size_bytes
+                .next_multiple_of(SECTOR_BYTES)
+                .max(MIN_VOLUME_BYTES);
+            if size_bytes != disk.size_bytes {
+                self.warn(format!(
+                    "disk {} grows from {} to {size_bytes} bytes",
+                    disk.name, disk.size_bytes
+                ));
+            }
+            let options = self.keep_disk_options(disk);
+            self.config.disks.push(options);
 
             let mut imported_disk = ImportedDisk::default();
             imported_disk.source = disk.name.clone();
             imported_disk.size_bytes = size_bytes;
+            imported_disk.boot_index = options.boot_index;
+            imported_disk.max_iops = options.max_iops;
+            imported_disk.max_bytes_per_second = options.max_bytes_per_second;
             let is_root_disk = index == 0;
             if is_root_disk {
                 if source.uefi && disk.bus == Bus::Pvscsi && query.disk_bus.is_none() {
@@ -282,6 +310,7 @@ impl ImportPlan {
             } else {
                 None
             };
+            self.keep_nic_options(nic, has_routed_node, &mut request);
             if query.nic_model.is_none() {
                 self.keep_model(nic);
             }

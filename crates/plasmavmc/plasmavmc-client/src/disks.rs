@@ -1,0 +1,147 @@
+//! A VM's list of disks: first the disk that it boots from, then its other volumes in the order of attachment.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::agent;
+use crate::hardware::DiskBus;
+use crate::settings::VmSettings;
+
+/// How a guest sees and may use one of its disks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct DiskOptions {
+    /// The disk's bus. This sets `disk_bus` or `volume_buses` in `settings`. Default: taken from there.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub bus: Option<DiskBus>,
+    /// The firmware sees the disks that have a boot index, and tries them in ascending order. A change takes
+    /// effect at the next start. Default: 0 for the first disk, and none for the others.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1, maximum = 255)]
+    pub boot_index: Option<u8>,
+    /// Limit on the guest's reads and writes per second. Default: unlimited.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 10)]
+    pub max_iops: Option<u32>,
+    /// Limit on the bytes that the guest reads and writes per second. Default: unlimited.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1_048_576, maximum = 1_099_511_627_776_u64)]
+    pub max_bytes_per_second: Option<u64>,
+}
+
+/// A disk of a VM.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct VmDisk {
+    /// Name of the volume; omitted for a root disk that is not a volume.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub volume: Option<String>,
+    /// Size in bytes.
+    pub size_bytes: u64,
+    /// The disk's bus.
+    pub bus: DiskBus,
+    /// The disk's place in the boot order. Without one, the firmware sees only the first disk.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boot_index: Option<u8>,
+    /// Limit on the guest's reads and writes per second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_iops: Option<u32>,
+    /// Limit on the bytes that the guest reads and writes per second.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_bytes_per_second: Option<u64>,
+}
+
+impl VmDisk {
+    #[must_use]
+    pub const fn new(volume: Option<String>, size_bytes: u64, bus: DiskBus, options: DiskOptions) -> Self {
+        Self {
+            volume,
+            size_bytes,
+            bus,
+            boot_index: options.boot_index,
+            max_iops: options.max_iops,
+            max_bytes_per_second: options.max_bytes_per_second,
+        }
+    }
+
+    /// Returns the entry of a request that leaves this disk as it is.
+    #[must_use]
+    pub const fn options(&self) -> DiskOptions {
+        DiskOptions {
+            bus: None,
+            boot_index: self.boot_index,
+            max_iops: self.max_iops,
+            max_bytes_per_second: self.max_bytes_per_second,
+        }
+    }
+}
+
+impl From<DiskOptions> for agent::DiskOptions {
+    fn from(options: DiskOptions) -> Self {
+        Self {
+            boot_index: options.boot_index.map_or(0, u32::from),
+            max_iops: options.max_iops.unwrap_or(0),
+            max_bytes_per_second: options.max_bytes_per_second.unwrap_or(0),
+        }
+    }
+}
+
+impl From<agent::DiskOptions> for DiskOptions {
+    fn from(options: agent::DiskOptions) -> Self {
+        Self {
+            bus: None,
+            boot_index: u8::try_from(options.boot_index).ok().filter(|index| *index > 0),
+            max_iops: Some(options.max_iops).filter(|limit| *limit > 0),
+            max_bytes_per_second: Some(options.max_bytes_per_second).filter(|limit| *limit > 0),
+        }
+    }
+}
+
+impl VmSettings {
+    /// Returns the bus of the disk at `position` in the VM's list of disks.
+    #[must_use]
+    pub fn bus_of_disk(&self, position: usize) -> DiskBus {
+        let bus = match position.checked_sub(1) {
+            None => self.disk_bus,
+            Some(index) => self.volume_buses.get(index).or(self.volume_buses.last()).copied(),
+        };
+        bus.unwrap_or(DiskBus::Virtio)
+    }
+
+    /// Sets the bus of the disk at `position` in the VM's list of disks. All other disks keep theirs.
+    pub fn set_bus_of_disk(&mut self, position: usize, bus: DiskBus) {
+        if self.bus_of_disk(position) == bus {
+            return;
+        }
+        let Some(index) = position.checked_sub(1) else {
+            self.disk_bus = Some(bus);
+            return;
+        };
+        // The last entry applies to all further volumes, so the list must reach beyond this one.
+        let length = self.volume_buses.len().max(index + 2);
+        self.volume_buses = (1..=length).map(|other| self.bus_of_disk(other)).collect();
+        self.volume_buses[index] = bus;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn setting_one_disks_bus_changes_no_other() {
+        use DiskBus::{Sata, Scsi, Virtio};
+        let mut settings = VmSettings::default();
+        let buses = |settings: &VmSettings| [0, 1, 2, 3, 4].map(|position| settings.bus_of_disk(position));
+        settings.set_bus_of_disk(1, Virtio);
+        assert!(settings.is_default());
+        settings.set_bus_of_disk(2, Sata);
+        assert_eq!(buses(&settings), [Virtio, Virtio, Sata, Virtio, Virtio]);
+
+        settings.volume_buses = vec![Scsi];
+        settings.set_bus_of_disk(0, Sata);
+        settings.set_bus_of_disk(1, Virtio);
+        assert_eq!(buses(&settings), [Sata, Virtio, Scsi, Scsi, Scsi]);
+    }
+}
