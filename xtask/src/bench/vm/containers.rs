@@ -10,13 +10,14 @@ use std::process::Stdio;
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, ensure};
 use hearth_tests::Cmd;
 use plasmavmc_init::InitConfig;
 use plasmavmc_init::exchange::Exchange;
 use tempfile::TempDir;
 
 use super::cli::{CleanupGuard, Hearth, NAME};
+use super::process::QemuProcess;
 use crate::bench::measurement::percentile;
 
 const COMMAND: &str = "/busybox echo ready";
@@ -106,37 +107,17 @@ fn time_host_steps(hearth: Hearth<'_>, image: &str) -> Result<(f64, f64)> {
     let written_at = fs::metadata(qemu.machine_dir.join("exchange.raw"))?.modified()?;
     let stat = fs::read_to_string(qemu.proc_dir.join("stat"))?;
     let (_, fields) = stat.rsplit_once(") ").context("no process status")?;
-    let start_ticks: f64 = fields.split(' ').nth(START_TIME_FIELD).unwrap_or_default().parse()?;
+    let start_ticks: f64 = fields
+        .split(' ')
+        .nth(START_TIME_FIELD)
+        .unwrap_or_default()
+        .parse()?;
     ensure!(child.wait()?.success(), "`hearth run` has failed");
     let relay = received_at.duration_since(written_at)?;
-    Ok((start_ticks * 10.0 - requested_at_s * 1000.0, relay.as_secs_f64() * 1000.0))
-}
-
-/// The QEMU of the benchmark's VM.
-struct QemuProcess {
-    proc_dir: PathBuf,
-    arguments: Vec<String>,
-    machine_dir: PathBuf,
-}
-
-impl QemuProcess {
-    fn find() -> Result<Self> {
-        for entry in fs::read_dir("/proc")?.flatten() {
-            let command_line = fs::read_to_string(entry.path().join("cmdline")).unwrap_or_default();
-            if !command_line.contains(&format!("guest={NAME},")) {
-                continue;
-            }
-            let arguments = Vec::from_iter(command_line.split('\0').map(str::to_owned));
-            let pid_file = arguments.windows(2).find(|pair| pair[0] == "-pidfile");
-            let machine_dir = Path::new(&pid_file.context("no PID file")?[1]).with_file_name("");
-            return Ok(Self {
-                proc_dir: entry.path(),
-                arguments,
-                machine_dir,
-            });
-        }
-        bail!("the container does not run on this host")
-    }
+    Ok((
+        start_ticks * 10.0 - requested_at_s * 1000.0,
+        relay.as_secs_f64() * 1000.0,
+    ))
 }
 
 fn import<'a>(hearth: Hearth<'a>, directory: &Path, name: &str, mib: u32) -> Result<CleanupGuard<'a>> {

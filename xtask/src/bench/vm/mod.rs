@@ -7,6 +7,7 @@ mod backup;
 mod bare;
 mod cli;
 mod containers;
+mod process;
 mod scrub;
 mod start;
 mod throughput;

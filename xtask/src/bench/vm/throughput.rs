@@ -10,6 +10,7 @@ use hearth_tests::guest::Console;
 
 use super::bare::{self, BareQemu};
 use super::cli::{CleanupGuard, Hearth, NAME};
+use super::process::QemuProcess;
 use crate::bench::measurement::percentile;
 
 /// Size of the block of random data in the guest's memory that is written repeatedly.
@@ -18,8 +19,10 @@ const BLOCK_MIB: u32 = 32;
 const MIB_PER_GIB: u32 = 1024;
 /// Amount of data in one network measurement.
 const NETWORK_MIB: u32 = 256;
+/// The snapshots below the disk in the measurements with layers.
+const LAYERS: u32 = 10;
 /// Rounds per disk size. A VM can have at most 32 snapshots, and there are two sizes by default.
-const MAX_SNAPSHOT_ROUNDS: usize = 16;
+const MAX_SNAPSHOT_ROUNDS: usize = 11;
 /// The data disk of both guests, which the host accesses with direct I/O.
 const DIRECT_DISK: &str = "/dev/vdb";
 /// A further disk of the bare guest, which goes through the host's page cache.
@@ -202,8 +205,59 @@ pub(super) fn run(hearth: Hearth<'_>, bare: &BareQemu, rounds: usize, sizes_gib:
         &mut bare_guest,
         rounds,
     )?;
+
+    bare_guest.disk = DIRECT_DISK;
+    add_layers(hearth, &mut hearth_guest)?;
+    measure_small_writes(&mut hearth_guest)?;
+    // The reads come first, while the data is still in the lower layers.
+    let [write, read] = DISK_LOADS;
+    compare(
+        "above ten snapshots",
+        &[read, write],
+        &mut hearth_guest,
+        &mut bare_guest,
+        rounds,
+    )?;
     drop(bare_guest);
     measure_snapshots(hearth, &mut hearth_guest, rounds, sizes_gib)
+}
+
+/// Takes snapshots, and rewrites another part of the disk's first GiB before each.
+fn add_layers(hearth: Hearth<'_>, guest: &mut Guest<'_>) -> Result<()> {
+    for layer in 0..LAYERS {
+        let offset_mib = layer * MIB_PER_GIB / LAYERS;
+        guest.run_timed(&format!(
+            "dd if=/tmp/block of={DIRECT_DISK} bs=1M seek={offset_mib} oflag=direct conv=fsync 2>/dev/null"
+        ))?;
+        hearth
+            .command(&format!("vm snapshot create {NAME} layer{layer} --wait"))
+            .ok()?;
+    }
+    Ok(())
+}
+
+/// Prints how much QEMU writes for 4 KiB of the guest's, if each goes to another cluster.
+fn measure_small_writes(guest: &mut Guest<'_>) -> Result<()> {
+    const WRITES: u32 = 1024;
+    const PAGES_PER_MIB: u32 = 256;
+    let qemu = QemuProcess::find()?;
+    let before = qemu.written_bytes()?;
+    let dd = format!(
+        "dd if=/tmp/block of={DIRECT_DISK} bs=4k count=1 seek=$(((i-1)*{PAGES_PER_MIB})) oflag=direct"
+    );
+    guest.run_timed(&format!(
+        "(for i in $(seq {WRITES}); do {dd} 2>/dev/null || exit; done)"
+    ))?;
+    // The flush writes the tables.
+    guest.run_timed(&format!(
+        "dd if=/dev/null of={DIRECT_DISK} conv=fsync 2>/dev/null"
+    ))?;
+    let written_kib = f64::from(u32::try_from((qemu.written_bytes()? - before) >> 10)?);
+    println!(
+        "\nwrites of 4 KiB above a snapshot: {:.2} times their size",
+        written_kib / f64::from(WRITES * 4)
+    );
+    Ok(())
 }
 
 /// A row's label, and the function that measures its MiB/s.
