@@ -319,13 +319,17 @@ impl VmTable {
         self.update_entry(id, |entry| entry.progress = progress.clone())
     }
 
-    /// Journals the removal of a VM. Only its highest epoch is kept; SSH keys and user data are erased.
-    pub(crate) fn save_gone(&self, id: &MachineId) -> Result<(), JournalError> {
+    /// Journals the removal of a VM in `epoch`. Only its highest epoch is kept; SSH keys and user data are erased.
+    ///
+    /// An assignment with a higher epoch stays: the VM is migrating back, and was assigned during the removal.
+    pub(crate) fn save_gone(&self, id: &MachineId, epoch: u64) -> Result<(), JournalError> {
         self.update_entry(id, |entry| {
-            entry.gone = true;
             entry.guest_off = None;
-            entry.assignment = None;
             entry.progress = Progress::default();
+            if entry.highest_epoch <= epoch {
+                entry.gone = true;
+                entry.assignment = None;
+            }
         })
     }
 
@@ -435,9 +439,11 @@ impl VmTable {
             commands.send(Command::Hold { grace, done }).await.ok()?;
             reply.await.ok()
         };
-        tokio::time::timeout(grace + COMMAND_TIMEOUT, request)
+        let outcome = tokio::time::timeout(grace + COMMAND_TIMEOUT, request)
             .await
-            .ok()?
+            .ok()?;
+        // A task that removes its VM ends without a reply.
+        outcome.or_else(|| self.task(&id).is_none().then_some(StopOutcome::WasOff))
     }
 }
 

@@ -40,9 +40,10 @@ fn root_rescue_and_cd_images_are_in_use_until_the_vm_is_gone() {
     spec.image = Some(image("AA"));
     spec.rescue = Some(image("bb"));
     spec.cdroms.insert(1, image("cc"));
+    let epoch = assignment.epoch;
     assign(&table, assignment).unwrap();
     assert_eq!(Vec::from_iter(table.images_in_use()), ["aa", "bb", "cc"]);
-    table.save_gone(&id()).unwrap();
+    table.save_gone(&id(), epoch).unwrap();
     assert!(table.images_in_use().is_empty());
 }
 
@@ -119,7 +120,7 @@ fn progress_survives_a_new_assignment_but_not_a_removal() {
     assign(&table, assignment_at_epoch(6)).unwrap();
     assert_eq!(stored_entry().progress, progress);
 
-    table.save_gone(&id()).unwrap();
+    table.save_gone(&id(), 6).unwrap();
     assert_eq!(
         stored_entry().assignment,
         None,
@@ -160,4 +161,20 @@ async fn an_interrupted_reset_is_not_repeated() {
         let error = table.reset_once(action, "vm-1", 5).await.unwrap_err();
         assert!(error.contains(expected), "{error}");
     }
+}
+
+#[test]
+fn a_vm_that_returns_during_its_removal_stays_assigned() {
+    let dir = tempfile::tempdir().unwrap();
+    let table = open(dir.path());
+    let removal = Assignment {
+        delete: true,
+        ..assignment_at_epoch(5)
+    };
+    assign(&table, removal).unwrap();
+    assign(&table, assignment_at_epoch(7)).unwrap();
+    table.save_gone(&id(), 5).unwrap();
+
+    assert_eq!(open(dir.path()).assignments(), [assignment_at_epoch(7)]);
+    assign(&table, assignment_at_epoch(7)).unwrap();
 }

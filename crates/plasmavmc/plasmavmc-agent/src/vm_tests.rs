@@ -454,6 +454,25 @@ async fn a_restarted_agent_adopts_running_guests_and_starts_those_stopped_for_sh
 }
 
 #[tokio::test]
+async fn a_vm_deleted_during_node_shutdown_is_not_reported_as_running() {
+    let Some(fixture) = AgentFixture::new().await else {
+        return;
+    };
+    fixture.assign(vm_assignment(Power::On)).unwrap();
+    fixture.wait_for_state(VmState::Running).await;
+    let deletion = Assignment {
+        delete: true,
+        ..vm_assignment(Power::On)
+    };
+    fixture.assign(deletion).unwrap();
+    let limits = shutdown_limits(Duration::from_secs(5));
+    let outcomes = fixture.node.vms.stop_guests(limits).await;
+    assert!(outcomes[&id()].is_some(), "{outcomes:?}");
+    assert!(fixture.host.running(&id()).is_none());
+    fixture.stop_agent().await;
+}
+
+#[tokio::test]
 async fn a_vm_assigned_during_node_shutdown_starts_only_after_the_agent_restarts() {
     let Some(mut fixture) = AgentFixture::new().await else {
         return;

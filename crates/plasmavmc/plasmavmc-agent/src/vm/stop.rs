@@ -101,7 +101,7 @@ impl VmTask {
         self.node.network.detach(&self.port()).await?;
         self.node.fail_points.reach("agent.delete.network").await;
 
-        self.node.vms.save_gone(&self.id)?;
+        self.node.vms.save_gone(&self.id, assignment.epoch)?;
         self.progress = Progress::default();
         self.node.fail_points.reach("agent.delete.noted").await;
         self.stop_outcome = StopOutcome::WasOff;
