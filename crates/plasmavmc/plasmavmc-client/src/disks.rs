@@ -4,8 +4,21 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::agent;
-use crate::hardware::DiskBus;
-use crate::settings::VmSettings;
+
+/// The bus of a disk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum DiskBus {
+    /// virtio-blk.
+    Virtio,
+    /// AHCI, for guests without virtio drivers.
+    Sata,
+    /// virtio-scsi.
+    Scsi,
+    /// VMware's paravirtual SCSI controller.
+    Pvscsi,
+}
 
 /// How a guest sees and may use one of its disks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -95,53 +108,5 @@ impl From<agent::DiskOptions> for DiskOptions {
             max_iops: Some(options.max_iops).filter(|limit| *limit > 0),
             max_bytes_per_second: Some(options.max_bytes_per_second).filter(|limit| *limit > 0),
         }
-    }
-}
-
-impl VmSettings {
-    /// Returns the bus of the disk at `position` in the VM's list of disks.
-    #[must_use]
-    pub fn bus_of_disk(&self, position: usize) -> DiskBus {
-        let bus = match position.checked_sub(1) {
-            None => self.disk_bus,
-            Some(index) => self.volume_buses.get(index).or(self.volume_buses.last()).copied(),
-        };
-        bus.unwrap_or(DiskBus::Virtio)
-    }
-
-    /// Sets the bus of the disk at `position` in the VM's list of disks. All other disks keep theirs.
-    pub fn set_bus_of_disk(&mut self, position: usize, bus: DiskBus) {
-        if self.bus_of_disk(position) == bus {
-            return;
-        }
-        let Some(index) = position.checked_sub(1) else {
-            self.disk_bus = Some(bus);
-            return;
-        };
-        // The last entry applies to all further volumes, so the list must reach beyond this one.
-        let length = self.volume_buses.len().max(index + 2);
-        self.volume_buses = (1..=length).map(|other| self.bus_of_disk(other)).collect();
-        self.volume_buses[index] = bus;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn setting_one_disks_bus_changes_no_other() {
-        use DiskBus::{Sata, Scsi, Virtio};
-        let mut settings = VmSettings::default();
-        let buses = |settings: &VmSettings| [0, 1, 2, 3, 4].map(|position| settings.bus_of_disk(position));
-        settings.set_bus_of_disk(1, Virtio);
-        assert!(settings.is_default());
-        settings.set_bus_of_disk(2, Sata);
-        assert_eq!(buses(&settings), [Virtio, Virtio, Sata, Virtio, Virtio]);
-
-        settings.volume_buses = vec![Scsi];
-        settings.set_bus_of_disk(0, Sata);
-        settings.set_bus_of_disk(1, Virtio);
-        assert_eq!(buses(&settings), [Sata, Virtio, Scsi, Scsi, Scsi]);
     }
 }

@@ -13,8 +13,6 @@ use crate::HypervisorError;
 /// Number of PCIe root ports. Those that are unused at start are available for hot-plug.
 pub(super) const ROOT_PORTS: usize = 16;
 
-/// Number of volumes that start on those ports. Further volumes use the extra ports.
-pub(super) const BASIC_VOLUME_PORTS: usize = 8;
 /// The numbers of the extra ports, which only volumes use. The number before them is for rescue mode.
 pub(super) const EXTRA_PORTS: Range<usize> = ROOT_PORTS + 1..ROOT_PORTS + 17;
 

@@ -15,9 +15,11 @@ use serde_json::{Value, json};
 
 use super::address_space;
 use super::host::{cpu_model, features};
-use super::ports::BASIC_VOLUME_PORTS;
 use super::sandbox::Cgroup;
 use crate::{Firmware, HostInfo, HypervisorError, MachineSpec};
+
+/// Number of volumes that start on the PCIe ports that every guest has. Further volumes use the extra ports.
+pub(super) const BASIC_VOLUME_PORTS: usize = 8;
 
 /// The ID of the I/O thread that serves all virtio disks of a guest.
 pub(super) const IOTHREAD: &str = "io0";

@@ -6,7 +6,8 @@ use std::io;
 use super::builder::{Board, Launch, NIC_PORT};
 use super::disks::FIRST_VOLUME_PORT;
 use crate::kvm::nics::{self, VHOST_NET};
-use crate::kvm::ports::{BASIC_VOLUME_PORTS, ROOT_PORTS};
+use crate::kvm::ports::ROOT_PORTS;
+use crate::kvm::profile::BASIC_VOLUME_PORTS;
 use crate::{Forward, HypervisorError, NetBackend, tap};
 
 /// Adds the primary NIC, and records its actual number of queues for a later migration.
