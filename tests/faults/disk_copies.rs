@@ -96,7 +96,7 @@ fn migrations_and_backups_keep_disks_and_guests_intact() -> Result<()> {
         backup_target::directory(platform, "local")?;
         a_restored_disk_keeps_its_zeros_in_a_live_migration(platform).context("a restored disk")?;
         a_paused_guest_survives_migrations_and_changes_of_its_disks(platform).context("a paused guest")?;
-        a_backup_of_many_layers_takes_little_memory(platform).context("many layers")
+        a_backup_of_many_layers_stays_within_the_caches(platform).context("many layers")
     })
 }
 
@@ -282,14 +282,16 @@ fn merges_use_minimal_space_and_respect_the_reserve() -> Result<()> {
 }
 
 /// Backs up a large sparse volume with four layers, each of which has 32 MiB of qcow2 L2 tables. QEMU's
-/// memory must grow by less than the tables of one layer.
-fn a_backup_of_many_layers_takes_little_memory(platform: &Platform) -> Result<()> {
+/// memory may grow only by the caches that its memory limit allows for, which hold half of those tables.
+fn a_backup_of_many_layers_stays_within_the_caches(platform: &Platform) -> Result<()> {
     /// The range of the disk that one L2 table maps.
     const BYTES_PER_TABLE: u64 = 512 << 20;
     const CLUSTER_BYTES: u64 = 64 << 10;
     /// The number of L2 tables of the 256 GiB volume. Each table takes one cluster.
     const TABLES: u64 = 512;
     const LAYERS: u64 = 4;
+    const CACHE_MIB_PER_LAYER: u64 = 16;
+    const BUFFERS_MIB: u64 = 16;
     run(
         platform,
         &[
@@ -322,6 +324,7 @@ fn a_backup_of_many_layers_takes_little_memory(platform: &Platform) -> Result<()
     run(platform, &["backup create m --wait"])?;
     let after = anonymous_memory_mib(pid)?;
     println!("QEMU grew from {before} to {after} MiB");
-    ensure!(after < before + 30, "QEMU grew by a whole layer's tables or more");
+    let limit = before + LAYERS * CACHE_MIB_PER_LAYER + BUFFERS_MIB;
+    ensure!(after < limit, "QEMU grew beyond the caches of its layers");
     Ok(())
 }

@@ -14,7 +14,7 @@ use super::{DiskFixture, SMALL_VM_ARGS, text};
 const LARGEST_SIZE: &str = "16TiB";
 /// The last 64 KiB of such a disk, in `qemu-io` syntax.
 const LAST_RANGE: &str = "17592185978880 64k";
-const MOST_DATA_DISKS: usize = 8;
+const MOST_DATA_DISKS: usize = 24;
 
 #[test]
 fn the_largest_disks_are_snapshotted_moved_replicated_backed_up_and_restored() -> Result<()> {
@@ -149,7 +149,7 @@ fn check_most_disks(disks: &DiskFixture<'_>) -> Result<()> {
         &format!("volume attach {first_volume} many --wait"),
         "volume create extra --size 1MiB --class shared --wait",
     ])?;
-    disks.expect_refused("volume attach extra many", "limit of 8 volumes")?;
+    disks.expect_refused("volume attach extra many", "limit of 24 volumes")?;
     let backup = text(&disks.platform.json("backup create many --wait")?, "id")?;
     disks.run(&[
         &format!("vm restore {backup} --overwrite --wait"),
