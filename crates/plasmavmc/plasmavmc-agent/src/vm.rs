@@ -61,7 +61,7 @@ mod update;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plasmavmc_client::agent::{Assignment, Meter};
+use plasmavmc_client::agent::Assignment;
 use plasmavmc_hypervisor::{Hypervisor, Machine, MachineId};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -155,8 +155,8 @@ pub(crate) struct VmTask {
     failed_migration: Option<(u64, String)>,
     /// How the last guest stopped; this is the reply to the waiters in `shutdown_hold`.
     stop_outcome: StopOutcome,
-    /// The last usage counters, and when they were read.
-    meter: Option<(Meter, Instant)>,
+    /// The last reading of the usage counters.
+    meter: Option<report::MeterReading>,
     /// The number of consecutive failed steps, which sets the back-off.
     failures: u32,
     retry_at: Option<Instant>,

@@ -296,7 +296,9 @@ impl VmTable {
     /// Unregisters the task of a removed VM. Returns `false` if the VM was assigned again meanwhile.
     pub(crate) fn retire(&self, id: &MachineId, desired: &mut watch::Receiver<Assignment>) -> bool {
         let mut state = self.lock();
-        if desired.has_changed().unwrap_or(false) {
+        // A repeated removal leaves `desired` unchanged, but is journaled like any assignment.
+        let is_assigned = state.entries.get(id).is_some_and(|entry| !entry.gone);
+        if is_assigned || desired.has_changed().unwrap_or(false) {
             return false;
         }
         state.handles.remove(id);

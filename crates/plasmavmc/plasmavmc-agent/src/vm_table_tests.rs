@@ -141,8 +141,9 @@ fn a_task_ends_only_if_its_vm_was_not_assigned_again() {
     let mut mailbox = assign(&table, assignment_at_epoch(5)).unwrap().unwrap();
     assign(&table, assignment_at_epoch(6)).unwrap();
     assert!(!table.retire(&id(), &mut mailbox.desired));
-    // Once the task has seen the new assignment, it may end.
+    // Once the task has seen the new assignment and removed the VM again, it may end.
     mailbox.desired.mark_unchanged();
+    table.save_gone(&id(), 6).unwrap();
     assert!(table.retire(&id(), &mut mailbox.desired));
     assert_eq!(table.assigned_ms(&id()), None);
 }
@@ -177,4 +178,21 @@ fn a_vm_that_returns_during_its_removal_stays_assigned() {
 
     assert_eq!(open(dir.path()).assignments(), [assignment_at_epoch(7)]);
     assign(&table, assignment_at_epoch(7)).unwrap();
+}
+
+#[test]
+fn a_task_does_not_retire_while_a_repeated_removal_is_journaled() {
+    let dir = tempfile::tempdir().unwrap();
+    let table = open(dir.path());
+    let removal = Assignment {
+        delete: true,
+        ..assignment_at_epoch(5)
+    };
+    let mut mailbox = assign(&table, removal.clone()).unwrap().unwrap();
+    table.save_gone(&id(), 5).unwrap();
+    assign(&table, removal).unwrap();
+    assert!(!table.retire(&id(), &mut mailbox.desired));
+
+    table.save_gone(&id(), 5).unwrap();
+    assert!(table.retire(&id(), &mut mailbox.desired));
 }

@@ -14,7 +14,8 @@ use tokio::time::timeout;
 pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// Copies in both directions until both sides close. Fails if `target` sends nothing for `limit` after a request.
+/// Copies in both directions until both sides close. Fails if `target` sends nothing for `limit` after a request,
+/// or accepts nothing for that long.
 pub(crate) async fn relay(
     qemu: impl AsyncRead + AsyncWrite,
     target: impl AsyncRead + AsyncWrite,
@@ -28,8 +29,8 @@ pub(crate) async fn relay(
     };
     let both_directions = async {
         tokio::try_join!(
-            forward(from_qemu, to_target, || set_waiting(true)),
-            forward(from_target, to_qemu, || set_waiting(false)),
+            forward(from_qemu, to_target, limit, || set_waiting(true)),
+            forward(from_target, to_qemu, Duration::MAX, || set_waiting(false)),
         )
     };
     let silence = async {
@@ -50,6 +51,7 @@ pub(crate) async fn relay(
 async fn forward(
     mut reader: impl AsyncRead + Unpin,
     mut writer: impl AsyncWrite + Unpin,
+    write_limit: Duration,
     on_data: impl Fn(),
 ) -> io::Result<()> {
     let mut buffer = vec![0; BUFFER_BYTES];
@@ -59,8 +61,11 @@ async fn forward(
             return writer.shutdown().await;
         }
         on_data();
-        writer.write_all(buffer.get(..length).unwrap_or_default()).await?;
-        writer.flush().await?;
+        let write = async {
+            writer.write_all(buffer.get(..length).unwrap_or_default()).await?;
+            writer.flush().await
+        };
+        timeout(write_limit, write).await??;
     }
 }
 
@@ -89,5 +94,20 @@ mod tests {
         };
         let (result, ()) = tokio::join!(relay(qemu_side, target_side, LIMIT), exchange);
         assert_eq!(result.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+
+    #[tokio::test]
+    async fn a_target_that_hangs_after_a_response_ends_the_relay() {
+        const LIMIT: Duration = Duration::from_millis(100);
+        let (mut qemu, qemu_side) = duplex(256);
+        let (mut target, target_side) = duplex(64);
+        qemu.write_all(&[1; 256]).await.unwrap();
+        let respond_once = async {
+            target.read_u8().await.unwrap();
+            target.write_u8(2).await.unwrap();
+        };
+        let relay = timeout(Duration::from_secs(20), relay(qemu_side, target_side, LIMIT));
+        let (result, ()) = tokio::join!(relay, respond_once);
+        assert_eq!(result.unwrap().unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

@@ -7,6 +7,15 @@ use tokio::time::Instant;
 use super::VmTask;
 use crate::node::Node;
 
+/// One reading of a guest's usage counters.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct MeterReading {
+    meter: Meter,
+    /// The guest's epoch. In a later epoch the VM has run elsewhere, and these counters would be counted again.
+    epoch: u64,
+    pub(super) read_at: Instant,
+}
+
 impl VmTask {
     /// Reports the state of a VM that is not paused. `reason` is the status text, and may be empty.
     pub(super) fn report(&self, assignment: &Assignment, state: VmState, reason: String) {
@@ -72,7 +81,10 @@ impl VmTask {
             snapshots: self.snapshots.report(assignment),
             disks: self.presence.report(assignment),
             running: self.running_config(),
-            meter: self.meter.map(|(meter, _)| meter),
+            meter: self
+                .meter
+                .filter(|reading| reading.epoch == assignment.epoch)
+                .map(|reading| reading.meter),
         }
     }
 
@@ -85,7 +97,7 @@ impl VmTask {
 }
 
 /// Reads the usage counters of a running guest.
-pub(super) fn read_meter(node: &Node, port: &MachineId, info: &MachineInfo) -> Option<(Meter, Instant)> {
+pub(super) fn read_meter(node: &Node, port: &MachineId, info: &MachineInfo) -> Option<MeterReading> {
     let traffic = node.network.traffic(port);
     let meter = Meter {
         // The start time identifies the process to which the counters belong.
@@ -94,5 +106,9 @@ pub(super) fn read_meter(node: &Node, port: &MachineId, info: &MachineInfo) -> O
         received_bytes: traffic.received_bytes,
         sent_bytes: traffic.sent_bytes,
     };
-    Some((meter, Instant::now()))
+    Some(MeterReading {
+        meter,
+        epoch: info.epoch,
+        read_at: Instant::now(),
+    })
 }

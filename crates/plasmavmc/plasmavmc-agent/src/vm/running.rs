@@ -26,7 +26,7 @@ impl VmTask {
         self.stopping = None;
         if self
             .meter
-            .is_none_or(|(_, read_at)| read_at.elapsed() >= METER_INTERVAL)
+            .is_none_or(|reading| reading.read_at.elapsed() >= METER_INTERVAL)
         {
             self.update_meter();
         }
