@@ -18,10 +18,26 @@ const CHUNK_BYTES: u64 = 4 << 20;
 const VOLUME_BYTES: u64 = 8 << 20;
 const DIVERGED: &str = "differs from its intact replica";
 
-/// Flips a bit in the middle of a file, where the scenario's files have data. A second call undoes the first.
+/// Returns an offset at which a file holds data. A disk's file also has clusters that the guest has freed.
+fn data_offset(path: &Path) -> Result<u64> {
+    if path.extension().is_none_or(|extension| extension != "qcow2") {
+        return Ok(fs::metadata(path)?.len() / 2);
+    }
+    let map = Cmd::new("qemu-img")
+        .words("map -U --output=json")
+        .arg(path)
+        .ok()?;
+    let extents: Vec<Value> = serde_json::from_str(&map.stdout)?;
+    let extent = extents.iter().rfind(|extent| extent["data"] == true);
+    extent
+        .and_then(|extent| extent["offset"].as_u64())
+        .context("the disk has no data")
+}
+
+/// Flips a bit in a file's data. A second call undoes the first.
 fn flip_bit(path: &Path) -> Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
-    let offset = file.metadata()?.len() / 2;
+    let offset = data_offset(path)?;
     let mut byte = [0];
     file.read_exact_at(&mut byte, offset)?;
     file.write_all_at(&[byte[0] ^ 1], offset)?;

@@ -7,9 +7,10 @@ use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 pub(super) const MIB: usize = 1 << 20;
-/// A quarter of a qcow2 cluster, so that most writes need copy-on-write.
+/// Less than a qcow2 cluster, so that most writes cover only a part of one.
 pub(super) const BLOCK_BYTES: usize = 16 << 10;
-const CLUSTER_BLOCKS: usize = 4;
+/// The largest cluster, which is that of a layer with subclusters.
+const CLUSTER_BLOCKS: usize = 8;
 
 /// The word that each block repeats. A block that is not uniform is represented by a hash instead.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
