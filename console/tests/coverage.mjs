@@ -53,10 +53,20 @@ test('each operation is reachable, or exempt with a reason', (t) => {
 });
 
 const BINARY = { user_data_base64: 'another encoding of `user_data`' };
+const DISK_OPTIONS = { disks: 'no form has boot indexes or I/O limits; `hearth vm disk update` sets them' };
 /** For each request: the declarations that fill it in, and the fields that they leave out, with the reason. */
 const VM_REQUESTS = [
-  ['VmCreate', ['createRequest', 'NODE_REQUIREMENTS'], BINARY],
-  ['VmUpdate', ['EditDialog'], { ...BINARY, data_disks: 'the Disks tab adds, grows and detaches each volume' }],
+  ['VmCreate', ['createRequest', 'NODE_REQUIREMENTS'], { ...BINARY, ...DISK_OPTIONS }],
+  [
+    'VmUpdate',
+    ['EditDialog'],
+    {
+      ...BINARY,
+      ...DISK_OPTIONS,
+      data_disks: 'the Disks tab adds, grows and detaches each volume',
+      new_generation_id: 'no form has it; `hearth vm update --new-generation-id` sets it',
+    },
+  ],
   ['VmSettings', ['HARDWARE', 'STARTUP', 'createRequest']],
   ['VmSettings', ['HARDWARE', 'STARTUP', 'EditDialog']],
   ['NicCreate', ['AddNic', 'changes', 'FILTERING']],
