@@ -210,6 +210,11 @@ fn details_with_unknown_values(item: &Value, fields: &[(&str, String)]) -> Strin
     details(&restored_fields)
 }
 
+/// Formats a table cell that may have no value.
+pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
 /// Formats labels for a detail view.
 pub(crate) fn format_labels(labels: &Labels) -> String {
     let pairs = labels.iter().map(|(key, value)| format!("{key}={value}"));

@@ -24,7 +24,7 @@ use crate::cli::metal::Metal as Command;
 #[cfg(target_os = "linux")]
 use crate::cluster::metal;
 use crate::failure::fail;
-use crate::output::{Row, escape_lines, note, print};
+use crate::output::{Row, escape_lines, note, or_dash, print};
 
 /// Log entries are numbered from 1, so this position is before all of them.
 const LOG_START: u64 = 0;
@@ -35,7 +35,6 @@ impl Row for MetalMachine {
     const HEADER: &'static [&'static str] = &["machine", "state", "node", "last", "disks", "memory", "model"];
 
     fn cells(&self) -> Vec<String> {
-        let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
         let last_step = self
             .last
             .as_ref()
@@ -44,7 +43,7 @@ impl Row for MetalMachine {
         vec![
             self.machine.to_string(),
             state_label(self.state).to_owned(),
-            or_dash(self.node.as_ref().map(ToString::to_string)),
+            or_dash(self.node.as_ref()),
             or_dash(last_step),
             if disks.is_empty() {
                 "-".to_owned()

@@ -15,7 +15,7 @@ use crate::cli::vm::disk::{VmDisk as Command, VmDiskUpdate};
 use crate::cli::vm::hardware::format_setting;
 use crate::commands::env::Env;
 use crate::failure::fail;
-use crate::output::{Row, bytes, note};
+use crate::output::{Row, bytes, note, or_dash};
 
 #[derive(Serialize)]
 struct NumberedDisk {
@@ -38,14 +38,13 @@ impl Row for NumberedDisk {
 
     fn cells(&self) -> Vec<String> {
         let disk = &self.disk;
-        let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
         vec![
             self.number.to_string(),
-            or_dash(disk.volume.clone()),
+            or_dash(disk.volume.as_ref()),
             exact_size(disk.size_bytes),
             format_setting(&disk.bus),
-            or_dash(disk.boot_index.map(|index| index.to_string())),
-            or_dash(disk.max_iops.map(|iops| iops.to_string())),
+            or_dash(disk.boot_index),
+            or_dash(disk.max_iops),
             or_dash(
                 disk.max_bytes_per_second
                     .map(|limit| format!("{}/s", bytes(limit))),

@@ -19,7 +19,7 @@ use crate::commands::integrity;
 use crate::failure::fail;
 use crate::output::format_labels;
 use crate::output::time::date_and_age;
-use crate::output::{Progress, Row, bytes, note};
+use crate::output::{Progress, Row, bytes, note, or_dash};
 
 /// Maximum number of volumes in a listing.
 const LIST_LIMIT: usize = 100_000;
@@ -30,16 +30,15 @@ impl Row for VolumeDetails {
     ];
 
     fn cells(&self) -> Vec<String> {
-        let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
         vec![
             self.name.to_string(),
             kind_label(self).to_owned(),
             self.state.as_str().to_owned(),
             bytes(self.size_bytes),
             self.class.clone(),
-            or_dash(&self.node),
-            or_dash(&self.vm),
-            or_dash(&self.pool),
+            or_dash(self.node.as_ref()),
+            or_dash(self.vm.as_ref()),
+            or_dash(self.pool.as_ref()),
             self.state_reason.clone().unwrap_or_default(),
         ]
     }
