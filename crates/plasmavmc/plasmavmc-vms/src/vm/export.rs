@@ -220,11 +220,11 @@ fn described_model(nic_model: Option<NicModel>) -> Model {
         .map_or(Model::Virtio, |(model, _)| *model)
 }
 
-/// Translates a VM's disk bus setting for its description. The default is virtio.
-fn described_bus(disk_bus: Option<DiskBus>) -> Bus {
+/// Translates a VM's disk bus setting for its description.
+fn described_bus(disk_bus: DiskBus) -> Bus {
     BUSES
         .iter()
-        .find(|(_, setting)| Some(*setting) == disk_bus)
+        .find(|(_, setting)| *setting == disk_bus)
         .map_or(Bus::Virtio, |(bus, _)| *bus)
 }
 
@@ -254,15 +254,14 @@ fn describe(record: &VmRecord, export: &Export) -> Description {
         ..Description::default()
     };
 
-    let mut volume_buses = settings.volume_buses.iter();
+    let mut volume_position = 0;
     for info in &export.items {
-        let (bus_setting, serial) = match &info.item {
-            Item::Root => (settings.disk_bus, record.identity().root_serial),
+        let (position, serial) = match &info.item {
+            Item::Root => (0, record.identity().root_serial),
             Item::Volume(id) => {
-                // Volumes beyond the list of buses use its last entry.
-                let bus_setting = volume_buses.next().or(settings.volume_buses.last()).copied();
+                volume_position += 1;
                 let volume = record.volumes.iter().find(|volume| volume.id == *id);
-                (bus_setting, volume.map(|volume| volume.guest_serial()))
+                (volume_position, volume.map(|volume| volume.guest_serial()))
             }
             Item::State(_) => {
                 if is_uefi_variables(&info.item, &description) {
@@ -273,7 +272,7 @@ fn describe(record: &VmRecord, export: &Export) -> Description {
         };
         description.disks.push(Disk {
             name: format!("disk{}", description.disks.len() + 1),
-            bus: described_bus(bus_setting),
+            bus: described_bus(settings.bus_of_disk(position)),
             serial,
             size_bytes: info.size_bytes,
             options: Default::default(),
