@@ -12,7 +12,7 @@ use std::cell::OnceCell;
 use crate::{
     alias::ExternalTarget,
     cookie::Cookies,
-    dnssec::{Denial, denial, denial::negative_ttl, presigned},
+    dnssec::{Denial, denial, denial::negative_ttl, presigned, stable_hash},
     guest::Guest,
     limits::{
         MAX_ADDITIONAL_LOOKUPS, MAX_CNAME_CHAIN, MAX_NAME, MAX_SIGNED_ADDITIONAL, MAX_TCP_REPLY,
@@ -51,6 +51,46 @@ pub enum Outcome {
     },
 }
 
+/// The outcome of a query, and what the caller needs to limit its cost.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Answer {
+    pub outcome: Outcome,
+    /// The client sent a valid server cookie, which proves that its source address is not spoofed.
+    pub has_valid_cookie: bool,
+    /// The name does not exist. A compact denial says so with the code NOERROR.
+    pub denies_name: bool,
+    /// The response must not be sent. The query has to be answered again with [`QueryContext::may_sign`].
+    pub lacks_signatures: bool,
+    /// The bytes of the query that hold the name of the answering zone.
+    zone_name: (u16, u16),
+}
+
+/// Identifies a zone by a hash of its name, for budgets. All queries outside the zones share one key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct ZoneKey(pub u64);
+
+impl Answer {
+    /// An answer that no zone has contributed to.
+    #[must_use]
+    pub const fn without_zone(outcome: Outcome) -> Self {
+        Self {
+            outcome,
+            has_valid_cookie: false,
+            denies_name: false,
+            lacks_signatures: false,
+            zone_name: (0, 0),
+        }
+    }
+
+    /// Returns the key of the zone that has answered `query`.
+    #[must_use]
+    pub fn zone(&self, query: &[u8]) -> ZoneKey {
+        let (start, end) = self.zone_name;
+        let name = query.get(start.into()..end.into()).unwrap_or_default();
+        ZoneKey(stable_hash(name.iter().map(u8::to_ascii_lowercase)))
+    }
+}
+
 /// Everything besides the message and the snapshot that a response depends on.
 #[derive(Clone, Copy, Debug)]
 pub struct QueryContext<'c> {
@@ -61,6 +101,8 @@ pub struct QueryContext<'c> {
     pub cookies: Option<Cookies<'c>>,
     /// Current Unix time, used for DNSSEC signatures.
     pub now_s: u64,
+    /// Whether signatures that are neither precomputed nor cached are computed, which may take milliseconds.
+    pub may_sign: bool,
     /// The guest that sent the query. Other clients (`None`) see everything except names in private networks.
     pub guest: Option<&'c Guest>,
     /// The client may use this server as its resolver. Its queries with RD set then see only those primary
@@ -81,28 +123,26 @@ pub fn answer(snapshot: &Snapshot, query: &[u8], transport: Transport, out: &mut
         cookies: None,
         now_s: 0,
         guest: None,
+        may_sign: true,
         may_recurse: false,
         external_target: ExternalTarget::Unavailable,
     };
-    let (outcome, _has_valid_cookie) = answer_with_context(snapshot, query, &context, out);
-    outcome
+    answer_with_context(snapshot, query, &context, out).outcome
 }
 
-/// Like [`answer()`], with a full context. Also returns whether the client sent a valid server cookie, which
-/// proves that its source address is not spoofed.
+/// Like [`answer()`], with a full context.
 pub fn answer_with_context(
     snapshot: &Snapshot,
     query: &[u8],
     context: &QueryContext<'_>,
     out: &mut Vec<u8>,
-) -> (Outcome, bool) {
-    const NO_VALID_COOKIE: bool = false;
+) -> Answer {
     out.clear();
     let Some((id, flags)) = message::header(query) else {
-        return (Outcome::NoReply, NO_VALID_COOKIE);
+        return Answer::without_zone(Outcome::NoReply);
     };
     if flags.is_response() {
-        return (Outcome::NoReply, NO_VALID_COOKIE);
+        return Answer::without_zone(Outcome::NoReply);
     }
 
     // Reject other opcodes and malformed queries. These responses have no records, so they fit the smallest
@@ -113,7 +153,7 @@ pub fn answer_with_context(
     if !is_standard_query {
         let no_question = None;
         Writer::new(out, PLAIN_UDP_REPLY, id, flags, no_question, no_edns).finish(rcode::NOTIMP);
-        return (reply(rcode::NOTIMP, None), NO_VALID_COOKIE);
+        return Answer::without_zone(reply(rcode::NOTIMP, None));
     }
     let (question, edns) = match message::body(query) {
         Ok(parts) => parts,
@@ -121,7 +161,7 @@ pub fn answer_with_context(
         Err(question) => {
             Writer::new(out, PLAIN_UDP_REPLY, id, flags, question, no_edns).finish(rcode::FORMERR);
             let rtype = question.map(|question| question.rtype);
-            return (reply(rcode::FORMERR, rtype), NO_VALID_COOKIE);
+            return Answer::without_zone(reply(rcode::FORMERR, rtype));
         }
     };
 
@@ -169,13 +209,29 @@ pub fn answer_with_context(
         synthesized_names: &synthesized_names,
         dnssec_ok,
         now_s: context.now_s,
+        may_sign: context.may_sign,
+        lacks_signatures: false,
+        denies_name: false,
+        apex_offset: question.name.len(),
         // A primary zone is either fully visible or not at all, so its names are not filtered per guest.
         guest: if primary.is_some() { None } else { context.guest },
         external_target: context.external_target,
     };
     let rcode = responder.respond(edns);
+    // The question's name follows the header, and is not compressed.
+    let query_offset = |name_offset| u16::try_from(HEADER_BYTES + name_offset).unwrap_or(0);
+    let answer = Answer {
+        outcome: reply(rcode, Some(question.rtype)),
+        has_valid_cookie,
+        denies_name: responder.denies_name,
+        lacks_signatures: responder.lacks_signatures,
+        zone_name: (
+            query_offset(responder.apex_offset),
+            query_offset(question.name.len()),
+        ),
+    };
     responder.writer.finish(rcode);
-    (reply(rcode, Some(question.rtype)), has_valid_cookie)
+    answer
 }
 
 /// Writes an empty response with the TC flag, which makes the client retry over TCP.
@@ -183,8 +239,9 @@ pub fn write_truncated(query: &[u8], out: &mut Vec<u8>) {
     message::write_truncated(query, out);
 }
 
+const HEADER_BYTES: usize = 12;
 /// Lower bound of the response size limit: the header, the longest question, an OPT record and a cookie.
-const MIN_RESPONSE_LIMIT: usize = 12 + MAX_NAME + 4 + 11 + 28;
+const MIN_RESPONSE_LIMIT: usize = HEADER_BYTES + MAX_NAME + 4 + 11 + 28;
 
 /// Returns the maximum size of a response to this client, in bytes.
 pub(crate) fn response_size_limit(transport: Transport, edns: Option<Edns<'_>>) -> usize {
@@ -228,6 +285,11 @@ pub(crate) struct Responder<'o, 'a> {
     /// Whether the query has the DO bit.
     pub(crate) dnssec_ok: bool,
     pub(crate) now_s: u64,
+    pub(crate) may_sign: bool,
+    pub(crate) lacks_signatures: bool,
+    denies_name: bool,
+    /// Where the answering zone's name starts in the question's name.
+    apex_offset: usize,
     /// The guest for which single names of `snapshot` are hidden. `None` in a primary zone's tree, even if
     /// the client is a guest.
     pub(crate) guest: Option<&'a Guest>,
@@ -325,8 +387,13 @@ impl<'a> Responder<'_, 'a> {
                 return (rcode::SERVFAIL, Err(AnswerError::Unsignable));
             }
             chain_zone = Some(step.zone);
+            if is_query_name {
+                self.apex_offset = step.apex;
+            }
 
-            match self.answer_step(&step) {
+            let step_outcome = self.answer_step(&step);
+            self.denies_name = matches!(step_outcome, StepOutcome::End(rcode::NXDOMAIN, _));
+            match step_outcome {
                 // RFC 9824, 3.1: a compact denial has the form of a NODATA proof, so the response code must
                 // be NOERROR.
                 StepOutcome::End(rcode::NXDOMAIN, result) if !compact_ok && self.denies_compactly(&step) => {

@@ -69,7 +69,9 @@ mod wire;
 pub mod zonefile;
 
 pub use alias::{Addresses, ExternalTarget};
-pub use answer::{Outcome, QueryContext, Transport, answer, answer_with_context, write_truncated};
+pub use answer::{
+    Answer, Outcome, QueryContext, Transport, ZoneKey, answer, answer_with_context, write_truncated,
+};
 pub use catalog::{Catalog, Host, ZoneSettings};
 pub use guest::Guest;
 pub use name::DnsName;

@@ -9,7 +9,7 @@ use super::answer::{AnswerError, ChainStep, Responder};
 use crate::{
     alias,
     dnssec::{
-        Denial, Unsignable, Zone,
+        Denial, SignatureMethod, Unsignable, Zone,
         chain::Chain,
         denial::{self, negative_ttl},
     },
@@ -157,7 +157,7 @@ impl<'a> Responder<'_, 'a> {
                     self.put_signatures_of(section, owner, signed_node, set.rtype, set.ttl_s)
                 } else {
                     let signatures =
-                        zone.signatures(owner, set.rtype, set.ttl_s, set.rdatas(), self.now_s)?;
+                        self.online_signatures(zone, owner, set.rtype, set.ttl_s, set.rdatas())?;
                     self.put_signatures(section, owner, set.ttl_s, &signatures)
                 }
             }
@@ -166,6 +166,29 @@ impl<'a> Responder<'_, 'a> {
             self.writer.rollback(mark);
         }
         result
+    }
+
+    /// Returns the signatures of a set that has no precomputed ones. If the query may not sign and they are not
+    /// cached, the response continues without them, so that its code is known.
+    pub(crate) fn online_signatures<'d>(
+        &mut self,
+        zone: &Zone,
+        owner: &[u8],
+        rtype: Rtype,
+        ttl_s: u32,
+        rdatas: impl Iterator<Item = &'d [u8]>,
+    ) -> Result<Vec<Vec<u8>>, Unsignable> {
+        if self.may_sign {
+            return zone.signatures(owner, rtype, ttl_s, rdatas, self.now_s, SignatureMethod::Fastest);
+        }
+        if !self.lacks_signatures
+            && let Ok(cached) =
+                zone.signatures(owner, rtype, ttl_s, rdatas, self.now_s, SignatureMethod::Cached)
+        {
+            return Ok(cached);
+        }
+        self.lacks_signatures = true;
+        Ok(Vec::new())
     }
 
     fn put_signatures(
@@ -215,7 +238,7 @@ impl<'a> Responder<'_, 'a> {
             return self.put_signatures_of(section, owner, signed_node, Rtype::SOA, ttl_s);
         }
         let rdatas = std::iter::once(&served_rdata[..]);
-        let signatures = zone.signatures(owner, Rtype::SOA, set.ttl_s, rdatas, self.now_s)?;
+        let signatures = self.online_signatures(zone, owner, Rtype::SOA, set.ttl_s, rdatas)?;
         self.put_signatures(section, owner, ttl_s, &signatures)
     }
 
@@ -238,7 +261,7 @@ impl<'a> Responder<'_, 'a> {
         let rdata = denial::nsec_rdata(&next_name, &mut types);
         let ttl_s = self.denial_ttl(step);
         let rdatas = std::iter::once(&rdata[..]);
-        let signatures = zone.signatures(owner, Rtype::NSEC, ttl_s, rdatas, self.now_s)?;
+        let signatures = self.online_signatures(zone, owner, Rtype::NSEC, ttl_s, rdatas)?;
         self.writer
             .put_opaque(section, owner, Rtype::NSEC, ttl_s, &rdata)?;
         self.put_signatures(section, owner, ttl_s, &signatures)
@@ -346,7 +369,7 @@ impl<'a> Responder<'_, 'a> {
         set: Set<'a>,
         zone: &Zone,
     ) -> Result<(), AnswerError> {
-        let signatures = zone.signatures(step.name, set.rtype, set.ttl_s, set.rdatas(), self.now_s)?;
+        let signatures = self.online_signatures(zone, step.name, set.rtype, set.ttl_s, set.rdatas())?;
         self.put_signatures(Section::Answer, step.name, set.ttl_s, &signatures)
     }
 }

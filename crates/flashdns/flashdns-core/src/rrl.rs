@@ -1,6 +1,6 @@
 //! Response rate limiting (RRL), which limits reflection attacks with spoofed source addresses.
 //!
-//! Replies are counted by client network (an IPv4 /24 or IPv6 /56) and by kind. Above the rate they are
+//! Replies are counted by client network (an IPv4 /24 or IPv6 /56), by zone and by kind. Above the rate they are
 //! dropped, except that every `slip`-th is sent with only the question and the TC flag. A legitimate client
 //! then retries over TCP, where the address cannot be spoofed. Clients with a valid cookie are not counted.
 //!
@@ -9,6 +9,8 @@
 
 use std::net::IpAddr;
 
+use crate::ZoneKey;
+
 /// Number of token buckets in one table.
 const BUCKET_COUNT: usize = 1 << 16;
 /// A full bucket holds this many seconds' worth of replies.
@@ -16,10 +18,13 @@ const BURST_S: u32 = 2;
 /// Tokens are thousandths of a reply, so a bucket gains `per_second` tokens each millisecond.
 const TOKENS_PER_REPLY: u32 = 1000;
 
+/// A network may get this many times the rate from all zones together.
+const ALL_ZONES_FACTOR: u32 = 10;
+
 /// The rate limit configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Replies per second, per client network and kind of reply.
+    /// Replies per second, per client network, zone and kind of reply.
     pub per_second: u32,
     /// One in this many rate-limited replies is sent truncated instead of being dropped. With 0, all are
     /// dropped.
@@ -97,7 +102,7 @@ impl Limiter {
     }
 
     /// Counts a reply and decides whether to send it. `now_ms` may wrap around.
-    pub fn count(&mut self, client: IpAddr, kind: ReplyClass, now_ms: u32) -> Verdict {
+    pub fn count(&mut self, client: IpAddr, zone: ZoneKey, kind: ReplyClass, now_ms: u32) -> Verdict {
         let network = network_id(client);
         // Any distinct numbers will do. They only give each class its own bucket.
         let class_id = match kind {
@@ -105,7 +110,16 @@ impl Limiter {
             ReplyClass::NxDomain => 1,
             ReplyClass::Error => 2,
         };
-        let hash = mix(mix(network ^ self.key) ^ class_id);
+        let network_hash = mix(mix(network ^ self.key) ^ class_id);
+        let verdict = self.take_tokens(mix(network_hash ^ zone.0), TOKENS_PER_REPLY, now_ms);
+        if verdict != Verdict::Send {
+            return verdict;
+        }
+        // Only what its zone allows counts here, so a flood at one zone leaves the others most of this budget.
+        self.take_tokens(network_hash, TOKENS_PER_REPLY / ALL_ZONES_FACTOR, now_ms)
+    }
+
+    fn take_tokens(&mut self, hash: u64, tokens: u32, now_ms: u32) -> Verdict {
         let capacity = Self::bucket_capacity(self.limits);
         let index = usize::try_from(hash).unwrap_or(usize::MAX) % BUCKET_COUNT;
         let Some(bucket) = self.buckets.get_mut(index) else {
@@ -117,8 +131,8 @@ impl Limiter {
         let refilled = u64::from(bucket.tokens) + u64::from(elapsed_ms) * u64::from(self.limits.per_second);
         bucket.tokens = u32::try_from(refilled).unwrap_or(u32::MAX).min(capacity);
 
-        if bucket.tokens >= TOKENS_PER_REPLY {
-            bucket.tokens -= TOKENS_PER_REPLY;
+        if bucket.tokens >= tokens {
+            bucket.tokens -= tokens;
             return Verdict::Send;
         }
         bucket.limited_count = bucket.limited_count.wrapping_add(1);
@@ -168,13 +182,24 @@ mod tests {
     ) -> [usize; 3] {
         let mut counts = [0; 3];
         for _ in 0..replies {
-            match limiter.count(client.parse().unwrap(), kind, now_ms) {
+            match limiter.count(client.parse().unwrap(), ZoneKey(0), kind, now_ms) {
                 Verdict::Send => counts[0] += 1,
                 Verdict::Slip => counts[1] += 1,
                 Verdict::Drop => counts[2] += 1,
             }
         }
         counts
+    }
+
+    #[test]
+    fn each_zone_has_a_budget_and_all_together_have_ten() {
+        let mut limiter = limiter();
+        let client = "192.0.2.1".parse().unwrap();
+        let sent_per_zone = Vec::from_iter((0..20).map(|zone| {
+            let verdicts = (0..1000).map(|_| limiter.count(client, ZoneKey(zone), ReplyClass::NxDomain, 0));
+            verdicts.filter(|verdict| *verdict == Verdict::Send).count()
+        }));
+        assert_eq!(sent_per_zone, [[20; 10], [0; 10]].concat());
     }
 
     #[test]

@@ -593,6 +593,7 @@ fn query_alias(
 ) -> (String, Option<String>) {
     let unresolved_target = OnceCell::new();
     let context = QueryContext {
+        may_sign: true,
         may_recurse: false,
         transport: Transport::Udp,
         reserved_bytes: 0,

@@ -218,6 +218,7 @@ fn check_answer(snapshot: &Snapshot, packet: &[u8]) -> u64 {
     let mut outcomes = Vec::new();
     for (transport, max_len) in [(Transport::Udp, 1232), (Transport::Tcp, 65_535)] {
         let context = QueryContext {
+            may_sign: true,
             may_recurse: false,
             transport,
             reserved_bytes: 0,
@@ -231,8 +232,9 @@ fn check_answer(snapshot: &Snapshot, packet: &[u8]) -> u64 {
             guest: None,
             external_target: ExternalTarget::Unavailable,
         };
-        let (result, has_valid_cookie) = answer_with_context(snapshot, packet, &context, &mut out);
-        assert!(!has_valid_cookie, "a cookie was guessed");
+        let answer = answer_with_context(snapshot, packet, &context, &mut out);
+        let result = answer.outcome;
+        assert!(!answer.has_valid_cookie, "a cookie was guessed");
         match result {
             Outcome::NoReply => assert!(packet.len() < HEADER_LEN || is_response(packet)),
             Outcome::Reply { .. } => {

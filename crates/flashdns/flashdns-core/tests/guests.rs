@@ -93,6 +93,10 @@ impl dnssec::Signer for ChecksumSigner {
         Some(vec![sum; dnssec::SIGNATURE_LEN])
     }
 
+    fn find_cached(&self, _: &[u8]) -> Option<Vec<u8>> {
+        None
+    }
+
     fn sign_deterministically(&self, data: &[u8]) -> Option<Vec<u8>> {
         self.sign(data)
     }
@@ -166,6 +170,7 @@ fn guest(network: u16) -> Guest {
 
 fn send_query(snapshot: &Snapshot, query: &[u8], guest: Option<&Guest>, transport: Transport) -> Vec<u8> {
     let context = QueryContext {
+        may_sign: true,
         may_recurse: false,
         transport,
         reserved_bytes: 0,

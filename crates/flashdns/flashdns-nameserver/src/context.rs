@@ -16,7 +16,7 @@ use crate::{
     config::Zones,
     dnstap::Tap,
     forward::Forwarder,
-    listener::{datagram::ReplySocket, rate_limit::RateLimiter},
+    listener::{datagram::ReplySocket, rate_limit::RateLimiter, signing_queue::SigningQueue},
     metrics::Metrics,
     network::Network,
     store::{
@@ -72,6 +72,8 @@ pub struct ServerContext {
     pub primary_transfers: Semaphore,
     /// Limits concurrent transfers that sign records.
     pub signing_transfers: Semaphore,
+    /// The queries that wait for a signature.
+    pub signing_queue: SigningQueue<SigningJob>,
     /// The clock for DNSSEC signatures.
     pub clock: Clock,
     /// The dnstap sink, if configured.
@@ -87,6 +89,9 @@ impl ServerContext {
         }
     }
 }
+
+/// Answers a query on a thread that may sign.
+pub type SigningJob = Box<dyn FnOnce(&ServerContext) + Send>;
 
 /// A dynamic update with a valid signature, waiting to be applied.
 #[derive(Debug)]

@@ -501,6 +501,8 @@ impl Forwarder {
             cookies: None,
             now_s: now_s(),
             guest,
+            // Only clients that may use this server as their resolver get here.
+            may_sign: true,
             may_recurse: true,
             external_target: external,
         };

@@ -210,6 +210,8 @@ pub struct Metrics {
     pub(crate) signatures_found: Counter,
     /// Names that are waiting to be signed.
     pub(crate) signing_backlog: Gauge<i64, AtomicI64>,
+    /// Queries that got no signed response, because too many of their zone were waiting.
+    pub(crate) signing_overloads: Counter,
     /// Signed zones whose keys are unusable; 0 when healthy.
     pub(crate) unsignable: Gauge<i64, AtomicI64>,
 }
@@ -351,6 +353,11 @@ impl Metrics {
             "flashdns_signing_backlog",
             "Names whose signatures are not made yet",
             self.signing_backlog.clone(),
+        );
+        registry.register(
+            "flashdns_signing_overloads",
+            "Queries that were truncated or failed because too many were waiting for a signature",
+            self.signing_overloads.clone(),
         );
         registry.register(
             "flashdns_unsignable_zones",

@@ -280,6 +280,7 @@ impl Server {
             transfers: Semaphore::new(MAX_TRANSFERS),
             signing_transfers: Semaphore::new(MAX_SIGNING_TRANSFERS),
             primary_transfers: Semaphore::new(MAX_TRANSFERS),
+            signing_queue: Default::default(),
             clock: Clock::default(),
         });
 
@@ -423,6 +424,8 @@ impl Server {
             let task = dnssec::presign::run(self.shared.clone(), serial_rx.clone(), tasks.clone());
             tasks.spawn("signer", Kind::Critical, task);
         }
+        let task = flashdns_nameserver::listener::signing::run(self.shared.clone(), tasks.clone());
+        tasks.spawn("query signer", Kind::Critical, task);
         let record_zones =
             feed::record_configured_zones(self.client.clone(), Zones::clone(&self.zones), tasks.clone());
         tasks.spawn("zones", Kind::Background, record_zones);

@@ -54,7 +54,7 @@ enum Load {
     Tcp,
     /// Queries for missing names spread over the zone, denied with the NSEC chain.
     Denials,
-    /// The same queries with FlashDNS's default, compact denial, which signs each response. Knot still uses
+    /// The same queries with compact denial, which signs each response. Knot still uses
     /// its chain.
     CompactDenials,
     /// Dynamic updates (RFC 2136).
@@ -67,11 +67,7 @@ const ROWS: [(&str, &str, Load); 7] = [
     ("unsigned answers per CPU-second, UDP", UNSIGNED_ZONE, Load::Udp),
     ("unsigned answers per CPU-second, TCP", UNSIGNED_ZONE, Load::Tcp),
     ("signed answers per CPU-second", SIGNED_ZONE, Load::Udp),
-    (
-        "signed denials per CPU-second, `nsec --chain`",
-        SIGNED_ZONE,
-        Load::Denials,
-    ),
+    ("signed denials per CPU-second", SIGNED_ZONE, Load::Denials),
     (
         "signed denials per CPU-second, `compact` against Knot's chain",
         SIGNED_ZONE,
@@ -133,9 +129,6 @@ fn start_flashdns(platform: &Platform, dir: &Path) -> Result<()> {
         .stdin(TSIG_SECRET)
         .ok()?;
     platform.hearth(&format!("dns sign {SIGNED_ZONE}")).ok()?;
-    platform
-        .hearth(&format!("dns denial {SIGNED_ZONE} nsec --chain"))
-        .ok()?;
     Ok(())
 }
 

@@ -158,7 +158,7 @@ impl<'a> Responder<'_, 'a> {
         let suffix = step.suffix(suffix_offset);
         let ttl_s = self.denial_ttl(step);
         let owner = [prefix, suffix].concat();
-        let signatures = zone.signatures(&owner, rtype, ttl_s, std::iter::once(data), self.now_s)?;
+        let signatures = self.online_signatures(zone, &owner, rtype, ttl_s, std::iter::once(data))?;
         let record = std::iter::once((rtype, data));
         let rrsigs = signatures.iter().map(|data| (Rtype::RRSIG, &data[..]));
         for (rtype, data) in record.chain(rrsigs) {

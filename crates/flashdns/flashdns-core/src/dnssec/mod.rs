@@ -22,6 +22,7 @@ pub(crate) mod presigned;
 pub mod roll;
 
 use std::{
+    borrow::Borrow,
     collections::HashMap,
     fmt,
     hash::{DefaultHasher, Hash, Hasher},
@@ -58,16 +59,27 @@ pub trait Signer: fmt::Debug + Send + Sync {
     /// makes the query fail.
     fn sign(&self, data: &[u8]) -> Option<Vec<u8>>;
 
+    /// Returns the signature of `data` if [`Self::sign`] has made it recently. It never computes one.
+    fn find_cached(&self, data: &[u8]) -> Option<Vec<u8>>;
+
     /// Like [`Self::sign`], but returns the same bytes on every server and on every call. It may be slower.
     fn sign_deterministically(&self, data: &[u8]) -> Option<Vec<u8>>;
 }
 
-/// The validity period of a signature in Unix seconds, and whether it must be deterministic.
+/// Which method of a [`Signer`] provides a signature.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SignatureMethod {
+    Cached,
+    Fastest,
+    Deterministic,
+}
+
+/// The validity period of a signature in Unix seconds, and how it is made.
 #[derive(Clone, Copy)]
 pub(crate) struct SignatureParams {
     pub(crate) inception: u32,
     pub(crate) expiration: u32,
-    pub(crate) is_deterministic: bool,
+    pub(crate) method: SignatureMethod,
 }
 
 /// A signing key of a zone.
@@ -225,6 +237,7 @@ impl Zone {
         ttl_s: u32,
         rdatas: impl Iterator<Item = &'d [u8]>,
         now_s: u64,
+        method: SignatureMethod,
     ) -> Result<Vec<Vec<u8>>, Unsignable> {
         if !self.can_sign(now_s) {
             return Err(Unsignable);
@@ -234,7 +247,7 @@ impl Zone {
         let params = SignatureParams {
             inception,
             expiration,
-            is_deterministic: false,
+            method,
         };
         self.sign(&owner, rtype, ttl_s, rdatas, params)
     }
@@ -272,10 +285,10 @@ impl Zone {
             rrsig.extend(tag.to_be_bytes());
             rrsig.extend_from_slice(self.apex.wire());
             let data = [&rrsig[..], &set].concat();
-            let signature = if params.is_deterministic {
-                key.signer.sign_deterministically(&data)
-            } else {
-                key.signer.sign(&data)
+            let signature = match params.method {
+                SignatureMethod::Cached => key.signer.find_cached(&data),
+                SignatureMethod::Fastest => key.signer.sign(&data),
+                SignatureMethod::Deterministic => key.signer.sign_deterministically(&data),
             };
             rrsig.extend(signature.ok_or(Unsignable)?);
             signatures.push(rrsig);
@@ -288,9 +301,9 @@ impl Zone {
 }
 
 /// FNV-1a hash, which gives the same result on every server and in every version.
-pub(crate) fn stable_hash<'b>(bytes: impl Iterator<Item = &'b u8>) -> u64 {
+pub(crate) fn stable_hash(bytes: impl Iterator<Item = impl Borrow<u8>>) -> u64 {
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x100_0000_01b3)
+        (hash ^ u64::from(*byte.borrow())).wrapping_mul(0x100_0000_01b3)
     })
 }
 

@@ -11,8 +11,8 @@
 use super::period_start_s;
 use crate::{
     dnssec::{
-        Denial, INCEPTION_OFFSET_S, MIN_REMAINING_VALIDITY_S, RESIGN_PERIOD_S, SignatureParams,
-        denial::negative_ttl, nsec3, stable_hash,
+        Denial, INCEPTION_OFFSET_S, MIN_REMAINING_VALIDITY_S, RESIGN_PERIOD_S, SignatureMethod,
+        SignatureParams, denial::negative_ttl, nsec3, stable_hash,
     },
     rr::Rtype,
     serial,
@@ -85,7 +85,7 @@ impl SigningPolicy {
         SignatureParams {
             inception: serial::from_revision(renewed_at_s.saturating_sub(INCEPTION_OFFSET_S)),
             expiration: serial::from_revision(renewed_at_s.saturating_add(lifetime_s)),
-            is_deterministic: true,
+            method: SignatureMethod::Deterministic,
         }
     }
 }

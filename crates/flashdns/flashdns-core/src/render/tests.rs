@@ -59,6 +59,10 @@ impl Signer for CountingSigner {
         Some(stable_hash(data.iter()).to_be_bytes().into())
     }
 
+    fn find_cached(&self, _: &[u8]) -> Option<Vec<u8>> {
+        None
+    }
+
     fn sign_deterministically(&self, data: &[u8]) -> Option<Vec<u8>> {
         self.deterministic.fetch_add(1, Relaxed);
         Some(stable_hash(data.iter()).to_be_bytes().into())
@@ -236,6 +240,7 @@ fn query(tree: &Snapshot, owner: &str, now_s: u64) {
         cookies: None,
         now_s,
         guest: None,
+        may_sign: true,
         may_recurse: false,
         external_target: ExternalTarget::Unavailable,
     };

@@ -13,7 +13,7 @@ use crate::{
     client::Client,
     context::ServerContext,
     forward::{Job, PendingLookup},
-    listener::queries,
+    listener::signing,
 };
 
 /// Queries in progress at once. Many of them may be waiting for the same upstream response.
@@ -72,8 +72,11 @@ async fn resolve_job(
         PendingLookup::Forward(question) => forwarder.reply(question, query, client, &mut reply).await,
         PendingLookup::Alias(name, rtype) => {
             let addresses = forwarder.resolve_addresses(name, rtype, client).await;
-            let outcome = queries::answer_with_alias_addresses(shared, query, client, &addresses, &mut reply);
-            shared.metrics.queries.count(Transport::Udp, outcome);
+            let result = signing::answer(shared, query, client, Some(&addresses), &mut reply).await;
+            shared
+                .metrics
+                .queries
+                .count(Transport::Udp, result.answer.outcome);
         }
     }
     reply

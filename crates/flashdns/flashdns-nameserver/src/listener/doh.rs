@@ -28,7 +28,7 @@ use serde::Deserialize;
 use crate::{
     client::{Client, Protocol},
     context::ServerContext,
-    listener::{certificate::ServerTls, queries},
+    listener::{certificate::ServerTls, signing},
 };
 
 const DNS_MESSAGE_MEDIA_TYPE: &str = "application/dns-message";
@@ -181,12 +181,13 @@ async fn answer(shared: &ServerContext, query: &[u8], remote: SocketAddr) -> Res
             rtype: None,
         }
     } else {
-        let result = queries::Answerer::new(shared).answer(query, &client, &mut reply);
+        let result = signing::answer(shared, query, &client, None, &mut reply).await;
         match result.unresolved_alias {
-            None => result.outcome,
+            None => result.answer.outcome,
             Some((name, rtype)) => {
                 let addresses = shared.forwarder.resolve_addresses(name, rtype, &client).await;
-                queries::answer_with_alias_addresses(shared, query, &client, &addresses, &mut reply)
+                let result = signing::answer(shared, query, &client, Some(&addresses), &mut reply).await;
+                result.answer.outcome
             }
         }
     };

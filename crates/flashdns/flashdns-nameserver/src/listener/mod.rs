@@ -3,9 +3,12 @@
 pub mod bind;
 pub mod certificate;
 pub mod datagram;
+mod datagram_handler;
 pub mod deferred;
 pub mod doh;
 pub(crate) mod queries;
 pub mod rate_limit;
+pub mod signing;
+pub mod signing_queue;
 pub mod tcp;
 pub mod udp;

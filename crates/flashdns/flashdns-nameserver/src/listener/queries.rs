@@ -4,7 +4,7 @@ use std::{cell::OnceCell, sync::Arc};
 
 use arc_swap::Guard;
 use flashdns_core::{
-    Addresses, DnsName, ExternalTarget, Outcome, QueryContext, Rtype, Snapshot, answer_with_context,
+    Addresses, Answer, DnsName, ExternalTarget, Outcome, QueryContext, Rtype, Snapshot, answer_with_context,
     cookie::{Cookies, Secret},
     serial, tsig,
 };
@@ -38,41 +38,28 @@ fn outcome_of_reply(out: &[u8], rtype: Option<Rtype>) -> Outcome {
 
 /// The result of answering a query from the snapshot.
 pub(crate) struct QueryResult {
-    pub(crate) outcome: Outcome,
+    pub(crate) answer: Answer,
     /// The query had a valid cookie or TSIG signature, so it is not treated as possibly spoofed.
     pub(crate) is_verified: bool,
     /// Set if the answer needs the addresses of an external ALIAS target: the target and the address type.
-    /// The caller must then discard the reply, resolve the target and call [`answer_with_alias_addresses`].
+    /// The caller must then discard the reply, resolve the target and answer again with its addresses.
     pub(crate) unresolved_alias: Option<(DnsName, Rtype)>,
 }
 
 impl QueryResult {
     /// `alias_target` is the cell that was passed as [`ExternalTarget::Pending`]. Answering fills it if the
     /// answer depends on an external ALIAS target.
-    pub(crate) fn new(outcome: Outcome, is_verified: bool, alias_target: OnceCell<DnsName>) -> Self {
-        let rtype = match outcome {
+    pub(crate) fn new(answer: Answer, is_verified: bool, alias_target: OnceCell<DnsName>) -> Self {
+        let rtype = match answer.outcome {
             Outcome::Reply { rtype, .. } => rtype,
             Outcome::NoReply => None,
         };
         Self {
-            outcome,
+            answer,
             is_verified,
             unresolved_alias: alias_target.into_inner().zip(rtype),
         }
     }
-}
-
-/// Answers a query again, now that the addresses of its external ALIAS target are known.
-pub(crate) fn answer_with_alias_addresses(
-    shared: &ServerContext,
-    query: &[u8],
-    client: &Client,
-    addresses: &Addresses,
-    out: &mut Vec<u8>,
-) -> Outcome {
-    let (outcome, _is_verified) =
-        Answerer::new(shared).verify_and_respond(query, client, ExternalTarget::Resolved(addresses), out);
-    outcome
 }
 
 /// Answers a batch of queries. It loads the snapshot, the cookie secrets and the time once for the whole
@@ -86,6 +73,7 @@ pub(crate) struct Answerer<'a> {
     now_s: u64,
     /// The time for DNSSEC signatures, whose clock may be offset from the system clock.
     signing_time_s: u64,
+    may_sign: bool,
 }
 
 impl<'a> Answerer<'a> {
@@ -97,6 +85,15 @@ impl<'a> Answerer<'a> {
             cookie_secrets: shared.cookies.load().at(now_s),
             now_s,
             signing_time_s: shared.clock.at(now_s),
+            may_sign: false,
+        }
+    }
+
+    /// Like [`Self::new`], but computes missing DNSSEC signatures. Only the signing threads use it.
+    pub(crate) fn signing(shared: &'a ServerContext) -> Self {
+        Self {
+            may_sign: true,
+            ..Self::new(shared)
         }
     }
 
@@ -105,62 +102,71 @@ impl<'a> Answerer<'a> {
         self.snapshot.prefetch(queries);
     }
 
-    /// Answers an ordinary query. If it has a TSIG signature, verifies it and signs the response.
-    pub(crate) fn answer(&self, query: &[u8], client: &Client, out: &mut Vec<u8>) -> QueryResult {
+    /// Answers an ordinary query. If it has a TSIG signature, verifies it and signs the response. `addresses`
+    /// are those of an external ALIAS target, once they are known.
+    pub(crate) fn answer(
+        &self,
+        query: &[u8],
+        client: &Client,
+        addresses: Option<&Addresses>,
+        out: &mut Vec<u8>,
+    ) -> QueryResult {
         let alias_target = OnceCell::new();
-        let (outcome, is_verified) =
-            self.verify_and_respond(query, client, ExternalTarget::Pending(&alias_target), out);
-        QueryResult::new(outcome, is_verified, alias_target)
+        let external = addresses.map_or(ExternalTarget::Pending(&alias_target), ExternalTarget::Resolved);
+        let (answer, is_verified) = self.verify_and_respond(query, client, external, out);
+        QueryResult::new(answer, is_verified, alias_target)
     }
 
     /// Answers a query that is known to be unsigned.
     pub(crate) fn answer_unsigned(&self, query: &[u8], client: &Client, out: &mut Vec<u8>) -> QueryResult {
         let alias_target = OnceCell::new();
-        let (outcome, is_verified) = self.respond(
+        let answer = self.respond(
             query,
             client,
             ExternalTarget::Pending(&alias_target),
             NO_TSIG_BYTES,
             out,
         );
-        QueryResult::new(outcome, is_verified, alias_target)
+        QueryResult::new(answer, answer.has_valid_cookie, alias_target)
     }
 
-    /// Returns the outcome, and whether a valid cookie or TSIG signature has verified the client.
+    /// Returns the answer, and whether a valid cookie or TSIG signature has verified the client.
     fn verify_and_respond(
         &self,
         query: &[u8],
         client: &Client,
         external: ExternalTarget<'_>,
         out: &mut Vec<u8>,
-    ) -> (Outcome, bool) {
+    ) -> (Answer, bool) {
         let tsig_check = if tsig::may_be_signed(query) && header::is_response(query) == Some(false) {
             check(self.shared, query, out)
         } else {
             TsigCheck::Unsigned
         };
         match tsig_check {
-            TsigCheck::Unsigned => self.respond(query, client, external, NO_TSIG_BYTES, out),
+            TsigCheck::Unsigned => {
+                let answer = self.respond(query, client, external, NO_TSIG_BYTES, out);
+                (answer, answer.has_valid_cookie)
+            }
             // `check` has already written the error reply.
             TsigCheck::Refused => {
                 let is_verified = false;
-                (outcome_of_reply(out, None), is_verified)
+                (Answer::without_zone(outcome_of_reply(out, None)), is_verified)
             }
             TsigCheck::Valid(known_key, mut signer) => {
                 let tsig_bytes = known_key.key.max_signature_len();
-                let (outcome, _has_valid_cookie) = self.respond(query, client, external, tsig_bytes, out);
-                if outcome != Outcome::NoReply {
+                let answer = self.respond(query, client, external, tsig_bytes, out);
+                if answer.outcome != Outcome::NoReply {
                     signer.sign(out, self.now_s);
                 }
                 // A valid signature verifies the client even without a cookie.
                 let is_verified = true;
-                (outcome, is_verified)
+                (answer, is_verified)
             }
         }
     }
 
-    /// Writes the response, leaving `reserved_bytes` free for a TSIG record. Also returns whether the query
-    /// had a valid cookie.
+    /// Writes the response, leaving `reserved_bytes` free for a TSIG record.
     fn respond(
         &self,
         query: &[u8],
@@ -168,7 +174,7 @@ impl<'a> Answerer<'a> {
         external: ExternalTarget<'_>,
         reserved_bytes: usize,
         out: &mut Vec<u8>,
-    ) -> (Outcome, bool) {
+    ) -> Answer {
         let (current, others) = &self.cookie_secrets;
         let context = QueryContext {
             transport: client.protocol.transport(),
@@ -181,6 +187,7 @@ impl<'a> Answerer<'a> {
                 client: client.address,
             }),
             now_s: self.signing_time_s,
+            may_sign: self.may_sign,
             guest: client.guest.as_ref(),
             // `may_recurse` only decides which of the projects' primary zones the client sees. If there are
             // no such zones, the check of the client's network is skipped.
@@ -202,12 +209,12 @@ impl<'a> Answerer<'a> {
         out: &mut Vec<u8>,
     ) -> QueryResult {
         if !outbound::may_be_transfer_request(query) {
-            return self.answer(query, client, out);
+            return self.answer(query, client, None, out);
         }
 
         // IXFR is the only kind of transfer that is answered over UDP, so the metrics count all as IXFR.
         let transfer_result = |out: &[u8], is_verified| QueryResult {
-            outcome: outcome_of_reply(out, Some(Rtype::IXFR)),
+            answer: Answer::without_zone(outcome_of_reply(out, Some(Rtype::IXFR))),
             is_verified,
             unresolved_alias: None,
         };

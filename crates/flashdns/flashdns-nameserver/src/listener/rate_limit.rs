@@ -8,9 +8,9 @@ use std::{
 };
 
 use flashdns_core::{
-    Outcome,
+    Answer, Outcome,
     rrl::{Limiter, Limits, ReplyClass, Verdict},
-    update::rcode::{NOERROR, NXDOMAIN},
+    update::rcode::NOERROR,
 };
 
 use crate::{
@@ -48,11 +48,11 @@ impl RateLimiter {
     }
 
     /// Counts a response to `client` and decides whether to send, truncate or drop it.
-    pub(super) fn count(&self, client: IpAddr, outcome: Outcome) -> Verdict {
-        let kind = match outcome {
+    pub(super) fn count(&self, client: IpAddr, query: &[u8], answer: &Answer) -> Verdict {
+        let kind = match answer.outcome {
             Outcome::NoReply => return Verdict::Send,
+            Outcome::Reply { .. } if answer.denies_name => ReplyClass::NxDomain,
             Outcome::Reply { rcode: NOERROR, .. } => ReplyClass::Answer,
-            Outcome::Reply { rcode: NXDOMAIN, .. } => ReplyClass::NxDomain,
             Outcome::Reply { .. } => ReplyClass::Error,
         };
         if self.exempt.iter().any(|network| network.contains(client)) {
@@ -68,6 +68,6 @@ impl RateLimiter {
             .unwrap_or_else(PoisonError::into_inner);
         // Read the clock under the lock, so that the table never sees time go backwards.
         let wrapping_now_ms = self.start.elapsed().as_millis() as u32;
-        limiter.count(client, kind, wrapping_now_ms)
+        limiter.count(client, answer.zone(query), kind, wrapping_now_ms)
     }
 }

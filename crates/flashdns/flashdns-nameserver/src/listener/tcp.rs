@@ -21,10 +21,7 @@ use crate::{
     client::{Client, ClientLimiter, ClientPermit, Protocol},
     context::ServerContext,
     header::{self, OPCODE_UPDATE},
-    listener::{
-        certificate::ServerTls,
-        queries::{self, Answerer},
-    },
+    listener::{certificate::ServerTls, queries::Answerer, signing},
     transfer::{
         outbound,
         secondary::{self, is_notify},
@@ -314,12 +311,16 @@ where
         let client = self.client;
         let answerer = self.answerer.get_or_insert_with(|| Answerer::new(shared));
         let is_signed = may_be_signed(query);
-        let local = if is_signed {
-            answerer.answer(query, client, &mut self.reply)
+        let mut local = if is_signed {
+            answerer.answer(query, client, None, &mut self.reply)
         } else {
             answerer.answer_unsigned(query, client, &mut self.reply)
         };
-        let mut outcome = local.outcome;
+        if local.answer.lacks_signatures {
+            self.release_snapshot_and_flush().await?;
+            local = signing::complete(shared, query, client, None, local, &mut self.reply).await;
+        }
+        let mut outcome = local.answer.outcome;
 
         // Signed queries are never forwarded.
         if !is_signed
@@ -340,8 +341,8 @@ where
         if let Some((name, rtype)) = local.unresolved_alias {
             self.release_snapshot_and_flush().await?;
             let addresses = shared.forwarder.resolve_addresses(name, rtype, client).await;
-            outcome =
-                queries::answer_with_alias_addresses(shared, query, client, &addresses, &mut self.reply);
+            let result = signing::answer(shared, query, client, Some(&addresses), &mut self.reply).await;
+            outcome = result.answer.outcome;
         }
         shared.metrics.queries.count(Transport::Tcp, outcome);
         Ok(outcome)

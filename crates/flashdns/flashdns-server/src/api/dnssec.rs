@@ -55,7 +55,7 @@ type KeySetEdit<'a> = &'a (dyn Fn(Option<KeySet>) -> Result<Option<KeySet>, ApiE
 /// precomputed NSEC or NSEC3 chain.
 #[derive(Clone, Copy)]
 enum ChainSetting {
-    /// Keeps the setting. It is off for a newly signed zone.
+    /// Keeps the setting. It is on for a newly signed zone.
     Keep,
     Set {
         serves_chain: bool,
@@ -358,7 +358,12 @@ impl App {
 
     pub(super) async fn sign_zone(&self, ctx: &OpContext, zone: &str) -> Result<DnssecStatus, ApiError> {
         let zone = self.open_signable_zone(ctx, SIGN, zone)?;
-        let key_set = KeySet::new(zone.name(), self.sealer()?, self.clock.now_s()).map_err(key_set_error)?;
+        let mut key_set =
+            KeySet::new(zone.name(), self.sealer()?, self.clock.now_s()).map_err(key_set_error)?;
+        // A built-in zone cannot serve its chain, and compact denial needs the fewest signatures.
+        if zone.primary().is_some() {
+            key_set.set_denial(&signing::Denial::Nsec);
+        }
         let create = |current| match current {
             None => Ok(Some(key_set.clone())),
             Some(_) => Err(ApiError::new(
@@ -388,7 +393,7 @@ impl App {
         let add = |current: Option<KeySet>| {
             let mut key_set = current.unwrap_or_else(|| {
                 // The zone is migrating from a server that answers NXDOMAIN for missing names. NSEC keeps
-                // that behaviour, whereas the default, compact denial, would not.
+                // that behaviour, whereas compact denial would not.
                 let mut key_set = KeySet::empty(now_s);
                 key_set.set_denial(&signing::Denial::Nsec);
                 key_set
@@ -633,11 +638,11 @@ impl App {
         let key_set = if let Some(primary) = zone.primary() {
             let change = |head: &mut Head| {
                 let serves_chain = match chain {
-                    ChainSetting::Keep => head.serves_chain() && head.dnssec.is_some(),
+                    ChainSetting::Keep => head.serves_chain() || head.dnssec.is_none(),
                     ChainSetting::Set { serves_chain } => serves_chain,
                 };
-                head.set_chain(serves_chain);
                 head.dnssec = edit(head.dnssec.take())?;
+                head.set_chain(serves_chain && head.dnssec.is_some());
                 let changes_served_data = true;
                 Ok(changes_served_data)
             };

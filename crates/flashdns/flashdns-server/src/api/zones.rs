@@ -434,6 +434,9 @@ impl App {
             .unwrap_or_default();
         head.key_owners.clone_from(&inherited.key_owners);
         self.check_options(ctx, &inherited.options, &head.options, &mut head.key_owners)?;
+        if head.dnssec.is_some() {
+            head.set_chain(true);
+        }
 
         let is_catalog = head.options.producer().is_some();
         if is_catalog {

@@ -5,6 +5,7 @@ mod batches;
 mod builtin;
 mod catalogs;
 mod dry_run;
+mod flood;
 mod hosting;
 mod key_sources;
 mod keys;

@@ -461,7 +461,7 @@ pub(super) fn check_each_kind_of_response(unbound: &Unbound) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_chain_is_served_only_on_request_and_validates() {
+async fn the_chain_is_served_until_it_is_turned_off_and_validates() {
     if !has_dnssec_tools() {
         return;
     }
@@ -470,6 +470,10 @@ async fn the_chain_is_served_only_on_request_and_validates() {
     };
     let hosts = 20;
     let ds = fixture.create_signed_zone(hosts, REAL_TIME).await;
+
+    let default = fixture.call_dnssec("GET", "", Value::Null, 200).await;
+    assert_eq!(default["denial"]["mode"], "nsec");
+    assert_eq!(default["denial"]["chain"], true);
 
     // With the option `chain`, negative answers come from the zone's full NSEC or NSEC3 chain.
     let wildcard = ["x.wild.signed.example", "+norecurse", "+dnssec"];

@@ -82,11 +82,15 @@ impl Cache {
 
     fn get(&self, cache_key: &CacheKey) -> Option<Vec<u8>> {
         let mut shard = self.lock_shard(cache_key);
-        if let Some(signature) = shard.newer.get(cache_key) {
-            return Some(signature.clone());
-        }
-        let signature = shard.older.remove(cache_key)?;
-        shard.insert(*cache_key, signature.clone());
+        let signature = match shard.newer.get(cache_key) {
+            Some(signature) => signature.clone(),
+            None => {
+                let signature = shard.older.remove(cache_key)?;
+                shard.insert(*cache_key, signature.clone());
+                signature
+            }
+        };
+        self.metrics.signatures_found.inc();
         Some(signature)
     }
 
@@ -115,6 +119,11 @@ impl Signer for CachingSigner {
         self.sign_cached(data, None)
     }
 
+    fn find_cached(&self, data: &[u8]) -> Option<Vec<u8>> {
+        let is_deterministic = false;
+        self.cache.get(&self.cache_key(data, is_deterministic)?)
+    }
+
     fn sign_deterministically(&self, data: &[u8]) -> Option<Vec<u8>> {
         // RSA and Ed25519 signatures are deterministic anyway.
         if !self.pair.is_ecdsa() {
@@ -130,16 +139,19 @@ impl Signer for CachingSigner {
 }
 
 impl CachingSigner {
+    fn cache_key(&self, data: &[u8], is_deterministic: bool) -> Option<CacheKey> {
+        let mut context = Context::new(&SHA256);
+        context.update(&[is_deterministic.into()]);
+        context.update(&self.identity);
+        context.update(data);
+        context.finish().as_ref().first_chunk().copied()
+    }
+
     /// Returns the cached signature, or signs with `deterministic` if it is given and with the key pair
     /// otherwise.
     fn sign_cached(&self, data: &[u8], deterministic: Option<&SigningKey>) -> Option<Vec<u8>> {
-        let mut context = Context::new(&SHA256);
-        context.update(&[deterministic.is_some().into()]);
-        context.update(&self.identity);
-        context.update(data);
-        let cache_key: CacheKey = *context.finish().as_ref().first_chunk()?;
+        let cache_key = self.cache_key(data, deterministic.is_some())?;
         if let Some(cached) = self.cache.get(&cache_key) {
-            self.cache.metrics.signatures_found.inc();
             return Some(cached);
         }
         let signature = match deterministic {

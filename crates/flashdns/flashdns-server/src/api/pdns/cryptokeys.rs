@@ -80,7 +80,10 @@ pub(super) fn parse_nsec3param(
 
 /// Signs a zone with NSEC, so that it answers NXDOMAIN as PowerDNS does.
 async fn sign(call: &PdnsCall, zone_id: &str) -> Result<DnssecStatus, ApiError> {
-    call.app.sign_zone(&call.ctx, zone_id).await?;
+    let status = call.app.sign_zone(&call.ctx, zone_id).await?;
+    if status.denial.mode == DenialMode::Nsec {
+        return Ok(status);
+    }
     call.app
         .set_denial(&call.ctx, zone_id, Denial::new(DenialMode::Nsec))
         .await
@@ -117,9 +120,8 @@ pub(super) async fn apply(
         None if is_nsec3param_empty && current.mode == DenialMode::Nsec3 => Denial::new(DenialMode::Nsec),
         None => return Ok(()),
     };
-    // `chain` selects precomputed NSEC or NSEC3 records. The request cannot set it, so it is kept unless the
-    // mode changes.
-    desired.chain = current.chain && desired.mode == current.mode;
+    // `chain` selects precomputed NSEC or NSEC3 records. The request cannot set it, so it is kept.
+    desired.chain = current.chain;
     if desired != current {
         call.app.set_denial(&call.ctx, zone_id, desired).await?;
     }

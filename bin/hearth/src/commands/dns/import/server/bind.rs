@@ -475,9 +475,11 @@ impl Bind {
         } else {
             DenialMode::Nsec
         };
+        let mut denial = Denial::new(denial_mode);
+        denial.chain = true;
         Ok(SourceContents::Primary {
             records,
-            signing: Some((keys, Denial::new(denial_mode))),
+            signing: Some((keys, denial)),
             served_serial,
         })
     }

@@ -306,8 +306,11 @@ impl PowerDns {
         } else {
             DenialMode::Nsec
         };
+        let mut denial = Denial::new(denial_mode);
+        // In narrow mode, PowerDNS hides the zone's names by signing each denial.
+        denial.chain = !metadata.contains_key("NSEC3NARROW");
         let signing = if details.dnssec {
-            Some((self.signing_keys(zone_path).await?, Denial::new(denial_mode)))
+            Some((self.signing_keys(zone_path).await?, denial))
         } else {
             None
         };

@@ -275,10 +275,14 @@ impl<'a> Target<'a> {
             ..
         } = &zone.contents
         {
-            self.client
+            let status = self
+                .client
                 .import_keys(name, &ImportKeys::new(keys.clone()))
                 .await?;
-            self.client.set_denial(name, denial).await?;
+            let mut denial = denial.clone();
+            // The server has turned the chain on, unless the zone cannot have one or its owner has turned it off.
+            denial.chain &= status.denial.chain;
+            self.client.set_denial(name, &denial).await?;
         }
         self.raise_serial(name, &zone.contents).await?;
         self.client.update_zone(name, &zone.options).await?;
