@@ -55,4 +55,5 @@ pub(crate) mod vm_import;
 mod vm_update;
 mod volume_contents;
 pub(crate) mod volumes;
+mod warm_import;
 mod wrapper;

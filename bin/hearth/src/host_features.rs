@@ -15,10 +15,16 @@ pub(crate) async fn fetch(client: &PlasmaClient, node: &str) -> Option<NodeHost>
 
 /// Returns the host's rows for `hearth node show`.
 pub(crate) fn rows(host: &NodeHost) -> Vec<(&'static str, String)> {
-    let machine_types = match &host.machine_types[..] {
+    // A name is its chipset followed by a version, such as `pc-q35` and `7.2`.
+    let chipset = |name: &str| name.rsplit_once('-').map(|(chipset, _)| chipset.to_owned());
+    let by_chipset = host
+        .machine_types
+        .chunk_by(|first, second| chipset(first) == chipset(second));
+    let ranges = by_chipset.map(|types| match types {
         [oldest, .., newest] => format!("{oldest} to {newest}"),
-        none_or_one => none_or_one.concat(),
-    };
+        one => one.concat(),
+    });
+    let machine_types = Vec::from_iter(ranges).join(", ");
 
     // Hide versioned models (`FAMILY-vN`) whose family is listed too. The JSON output includes them.
     let is_version_of_listed_family = |model: &str| {

@@ -35,7 +35,7 @@ fn data_offset(path: &Path) -> Result<u64> {
 }
 
 /// Flips a bit in a file's data. A second call undoes the first.
-fn flip_bit(path: &Path) -> Result<()> {
+pub(super) fn flip_bit(path: &Path) -> Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
     let offset = data_offset(path)?;
     let mut byte = [0];
@@ -71,7 +71,7 @@ impl TwoNodeCluster<'_> {
     }
 
     /// Returns the only file in the data directory whose path matches `pattern`.
-    fn find(&self, pattern: &str) -> Result<PathBuf> {
+    pub(super) fn find(&self, pattern: &str) -> Result<PathBuf> {
         let find = Cmd::new("find").arg(self.platform.data());
         let find = find.words("-ignore_readdir_race -path").arg(pattern);
         let paths = find.ok()?.stdout;

@@ -4,6 +4,7 @@
 
 mod integrity;
 mod moves;
+mod replica_migration;
 mod replication;
 
 use std::fs;

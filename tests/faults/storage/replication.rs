@@ -12,7 +12,7 @@
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::soak::writer::Writer;
-use hearth_tests::{Platform, backup_target, send_signal, wait};
+use hearth_tests::{Cmd, Platform, backup_target, send_signal, wait};
 use nix::sys::signal::Signal;
 
 use super::TwoNodeCluster;
@@ -163,11 +163,24 @@ fn check_transferred_bytes(
     writer.fill(4..8, SECOND_FILL)?;
     ensure!(cluster.replicate()? == VOLUME_COUNT * 8 * BLOCK_BYTES);
 
-    // A run of the stopped VM compares chunks. In each volume, the first chunk has changed and is transferred.
+    // So do those of a stopped VM, and its run leaves a checkpoint for the next start.
+    writer.fill(0..4, FIRST_FILL)?;
+    cluster.run(&["vm stop vm --force --wait"])?;
+    ensure!(cluster.replicate()? == VOLUME_COUNT * 4 * BLOCK_BYTES);
+    cluster.run(&["vm start vm --wait-for running"])?;
+    writer.check()?;
+    writer.fill(0..4, SECOND_FILL)?;
+    ensure!(cluster.replicate()? == VOLUME_COUNT * 4 * BLOCK_BYTES);
+
+    // Without the bitmaps, a run compares chunks. In each volume, the first chunk has changed and is transferred.
     // The second chunk is now all zeros, and needs no transfer.
     writer.fill(0..1, FIRST_FILL)?;
     writer.fill(BLOCKS_PER_CHUNK..2 * BLOCKS_PER_CHUNK, 0)?;
     cluster.run(&["vm stop vm --force --wait"])?;
+    Cmd::new("find")
+        .arg(platform.data())
+        .words("-ignore_readdir_race -name checkpoints.json -delete")
+        .ok()?;
     ensure!(cluster.replicate()? == VOLUME_COUNT * CHUNK_BYTES);
     cluster.run(&["vm start vm --wait-for running"])?;
     writer.check()?;

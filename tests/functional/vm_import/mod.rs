@@ -4,6 +4,8 @@
 //! Covers: plasmavmc-image, plasmavmc-agent::transfer, plasmavmc-vms::vm::import, plasmavmc-vms::vm::export,
 //! hearth::vm::import, hearth::vm::export, hearth::vm::transfer, hearth::vm::hardware
 
+mod pci_addresses;
+
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
@@ -262,7 +264,8 @@ fn a_uefi_debian_boots_with_its_mac_address_and_mounts() -> Result<()> {
             image.display()
         ))?;
         fixture.write_domain_xml(
-            "--memory 512 --controller scsi,model=virtio-scsi \
+            "--xml ./devices/interface/address/@type=pci --xml ./devices/interface/address/@slot=0x03 \
+             --memory 512 --controller scsi,model=virtio-scsi \
              --disk $PWD/root.qcow2,bus=scsi,driver.type=qcow2 \
              --disk $PWD/data.raw,bus=virtio,serial=data1,driver.type=raw \
              --boot loader=/usr/share/OVMF/OVMF_CODE_4M.fd,loader.readonly=yes,loader.type=pflash,nvram=$PWD/vars.fd",
@@ -273,8 +276,8 @@ fn a_uefi_debian_boots_with_its_mac_address_and_mounts() -> Result<()> {
         fixture.check_boots_with_identity()?;
         // `/srv/file` is on the data disk, and contains `kept`.
         fixture.wait_for_guest_output(
-            "test -d /sys/firmware/efi; cat /srv/file /proc/mounts",
-            &["kept", "/dev/sda2 / ext4", "/dev/vda /srv ext4"],
+            "test -d /sys/firmware/efi; cat /srv/file /proc/mounts; ls /sys/class/net",
+            &["kept", "ens3", "/dev/sda2 / ext4", "/dev/vda /srv ext4"],
         )
     })
 }

@@ -40,6 +40,8 @@ DOWNLOADS = {
 UPLOADS = {
     "upload_volume": f"PUT {SHOP}/volumes/up/contents",
     "import_vm": f"POST {SHOP}/vm-imports",
+    "sync_import": f"POST {VM}/import/disks/0/changes",
+    "cut_over_import": f"POST {VM}/import/cutover",
     "write_guest_file": f"PUT {VM}/file?path=/tmp/upload",
     "import_project_image": f"PUT {SHOP}/images/USER",
     "import_image": "PUT /v1/images/public-USER",

@@ -150,7 +150,7 @@ const EXEMPT: &[&str] = &[
     // These change or act on an existing resource.
     "cancel_backup_job cancel_operation explain_creation attach_floating_ip detach_floating_ip set_vm_security_groups",
     "migrate_vm pause_vm reboot_vm rebuild_vm rescue_vm reset_vm resume_vm roll_back_vm start_vm stop_vm unrescue_vm start_exec signal_container write_guest_file",
-    "move_volume move_root_disk run_replication fail_over_vm dry_run_flashdns",
+    "move_volume move_root_disk run_replication fail_over_vm get_import_digests sync_import cut_over_import dry_run_flashdns",
     "attach_volume detach_volume resize_volume upload_volume set_denial note_ds powerdns_update_cryptokey",
     "powerdns_flush_cache powerdns_update_zone powerdns_retrieve_zone powerdns_notify_zone powerdns_rectify_zone",
     // These add a part of a resource, which is limited per resource and deleted with it.

@@ -1,5 +1,7 @@
 //! Checks an exported VM, and a VM that is imported from it.
 
+use std::fs;
+
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
 
@@ -42,7 +44,7 @@ fn expand_sparse(mut body: &[u8]) -> Result<Vec<u8>> {
 
 /// Returns the disks of a sparse VM export. The expanded stream has NUL-terminated JSON metadata, and then
 /// the disks, each aligned to `ALIGNMENT`.
-fn decode_disks(body: &[u8]) -> Result<Vec<Disk>> {
+fn disk_contents(body: &[u8]) -> Result<Vec<Vec<u8>>> {
     let stream = expand_sparse(body)?;
     let metadata = stream[METADATA_OFFSET..].split(|byte| *byte == 0).next();
     let vm: Value = serde_json::from_slice(metadata.unwrap_or_default())?;
@@ -50,10 +52,17 @@ fn decode_disks(body: &[u8]) -> Result<Vec<Disk>> {
     let mut start = ALIGNMENT;
     for disk in vm["disks"].as_array().context("the export has no disks")? {
         let size = disk["size_bytes"].as_u64().context("a disk has no size")? as usize;
-        disks.push(Disk::from_bytes(&stream[start..start + size]));
+        disks.push(stream[start..start + size].to_vec());
         start += size.next_multiple_of(ALIGNMENT);
     }
     Ok(disks)
+}
+
+fn decode_disks(body: &[u8]) -> Result<Vec<Disk>> {
+    Ok(disk_contents(body)?
+        .iter()
+        .map(|bytes| Disk::from_bytes(bytes))
+        .collect())
 }
 
 /// Checks that the export holds the VM's root disk, followed by exactly its attached volumes in any order.
@@ -73,14 +82,46 @@ pub(super) fn check(vm: &Vm, body: &[u8]) -> Result<()> {
 }
 
 impl Project<'_> {
-    /// Imports an export as the VM `name`, checks that exporting it again gives the same disks, and purges
-    /// it.
+    /// Imports an export as the VM `name`, first at once and then warm.
     pub(super) fn check_import(&self, name: &str, body: &[u8]) -> Result<()> {
         self.api.send_bytes(
             "POST",
             &format!("vm-imports?sparse=true&new_identity=true&name={name}"),
             body,
         )?;
+        self.check_and_purge_import(name, body)?;
+        let warm_name = format!("{name}-warm");
+        self.import_warm(&warm_name, body)?;
+        self.check_and_purge_import(&warm_name, body)
+    }
+
+    /// Syncs a source that has other contents, and cuts over when it has those of the export.
+    fn import_warm(&self, name: &str, body: &[u8]) -> Result<()> {
+        let directory = tempfile::tempdir_in(self.cluster.machines.path())?;
+        let mut disks = disk_contents(body)?;
+        let mut configuration = format!("name: {name}\nmemory: 64\nboot: order=virtio0\n");
+        for (index, disk) in disks.iter_mut().enumerate() {
+            configuration += &format!("virtio{index}: local:{index}.raw,size={}\n", disk.len());
+            disk.reverse();
+        }
+        let source = directory.path().join("vm.conf");
+        fs::write(&source, configuration)?;
+        for (mode, disks) in [("--sync", disks), ("--cutover --no-start", disk_contents(body)?)] {
+            for (index, disk) in disks.iter().enumerate() {
+                fs::write(directory.path().join(format!("{index}.raw")), disk)?;
+            }
+            let command = format!("--project p{} vm import {mode}", self.number);
+            self.cluster
+                .server(self.number)?
+                .hearth(&command)
+                .arg(&source)
+                .ok()?;
+        }
+        Ok(())
+    }
+
+    /// Checks that exporting the VM `name` gives the disks of the export `body`.
+    fn check_and_purge_import(&self, name: &str, body: &[u8]) -> Result<()> {
         let path = format!("vms/{name}/export?sparse=true");
         let second_export = self.api.call("GET", &path, &Value::Null)?.bytes()?;
         ensure!(

@@ -139,7 +139,7 @@ pub(crate) static PARTS: &[Part] = &[
     ]),
     scenarios("guests", &[
         "functional::cloud_image", "functional::life_cycle", "functional::install", "functional::guest_agent",
-        "functional::vm_import", "functional::vm_update",
+        "functional::vm_import", "functional::vm_update", "functional::warm_import",
     ]),
     // All remaining scenarios.
     scenarios("end-to-end", &[ALL_SCENARIOS]),

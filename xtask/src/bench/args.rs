@@ -154,8 +154,11 @@ pub(super) enum VmPart {
     Start,
     Throughput,
     Backup,
+    Import,
     /// Needs room for 50 VMs of 256 MiB.
     Containers,
     /// Needs a cluster with `plasmavmc.scrub_interval_s = 1`.
     Scrub,
+    /// Needs a cluster of two nodes on this host, with nothing else on its loopback interface.
+    Migration,
 }

@@ -42,7 +42,7 @@ pub(super) const PAGES: &[Page] = &[
             ("Boot source", "image cdrom boot-volume kernel"),
             (
                 "Size",
-                "cpus memory disk data-disk clear-data-disks max-cpus max-memory",
+                "cpus memory disk data-disk clear-data-disks max-cpus max-memory huge-pages pinned-cpus",
             ),
             ("Name and labels", "name description label remove-label"),
             (
@@ -61,8 +61,8 @@ pub(super) const PAGES: &[Page] = &[
             ),
             (
                 "Hardware",
-                "os firmware secure-boot tpm boot-order cdrom-drives disk-bus volume-bus nic-model device no-devices \
-                 cpu-model machine-type hypervisor",
+                "os chipset firmware secure-boot tpm boot-order cdrom-drives disk-bus volume-bus nic-model device \
+                 no-devices cpu-model machine-type hypervisor",
             ),
             ("Waiting", "wait wait-for timeout"),
         ],
@@ -122,6 +122,7 @@ pub(super) const PAGES: &[Page] = &[
             ("Source", "search-dir disk skip-disk work-dir dry-run"),
             ("New VM", "name network cpus memory nic-model new-identity"),
             ("Storage", "volume-class pool disk-bus"),
+            ("Warm import", "sync cutover no-start"),
         ],
         commands: &[(
             "vm import",
@@ -139,6 +140,7 @@ pub(super) const PAGES: &[Page] = &[
                 "Link",
                 "mtu ingress-limit egress-limit trunk-vlan clear-trunk-vlans",
             ),
+            ("Card", "model pci-address boot-index"),
             WAITING,
         ],
         commands: &[

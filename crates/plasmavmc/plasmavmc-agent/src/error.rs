@@ -78,6 +78,8 @@ pub(crate) enum MigrationError {
         "the other node runs an older version of Hearth that cannot take the VM's snapshots; upgrade that node first"
     )]
     NoFileTransfer,
+    #[error("the replica was changed, damaged or deleted during the migration; try again")]
+    ReplicaChanged,
     #[error("the VM is running or about to start")]
     NotStopped,
     #[error("the guest was lost after it had arrived")]

@@ -2,21 +2,29 @@
 
 use plasmavmc_client::agent::{ImageRef, VmSpec};
 use plasmavmc_client::hardware::{self as wire, DiskBus, GuestOs, NicModel};
+use plasmavmc_client::settings::VmSettings;
 use plasmavmc_hypervisor::{
-    BootDevice, DiskBus as Bus, DiskId, Firmware, Hardware, MAX_CDROMS, Medium, PcieNic,
+    BootDevice, BootEntry, DiskBus as Bus, DiskId, Firmware, Hardware, MAX_CDROMS, Medium, NicDevice,
+    NicModel as Model, PcieNic, SecondaryNic,
 };
 
 use crate::disks::image_format;
 use crate::error::VmError;
 use crate::node::Node;
 
-/// Returns the hardware that a guest starts with. `media` is the result of [`fetch_media`]. The caller adds
-/// the secondary NICs.
-pub(crate) fn from_spec(spec: &VmSpec, media: &[Option<Medium>]) -> Result<Hardware, VmError> {
+/// Returns the hardware that a guest starts with. `media` is the result of [`fetch_media`].
+pub(crate) fn from_spec(
+    spec: &VmSpec,
+    media: &[Option<Medium>],
+    mut nics: Vec<SecondaryNic>,
+) -> Result<Hardware, VmError> {
     // A rescue image boots on default hardware: it is independent of the VM's settings, and must not see the
     // VM's TPM.
     if spec.rescue.is_some() {
-        return Ok(Hardware::default());
+        return Ok(Hardware {
+            nics,
+            ..Hardware::default()
+        });
     }
     let settings = spec
         .settings()
@@ -44,6 +52,9 @@ pub(crate) fn from_spec(spec: &VmSpec, media: &[Option<Medium>]) -> Result<Hardw
         Firmware::Bios
     };
     let drive_count: usize = settings.cdrom_drives.unwrap_or(0).into();
+    for nic in &mut nics {
+        nic.device = nic_device(&settings, nic.id.index)?;
+    }
     Ok(Hardware {
         root_bus: settings.disk_bus.map(hypervisor_bus).unwrap_or_default(),
         volume_buses: settings
@@ -63,7 +74,8 @@ pub(crate) fn from_spec(spec: &VmSpec, media: &[Option<Medium>]) -> Result<Hardw
             .map(|device| device.functions.clone().into_iter().collect())
             .collect(),
         ignition: has_ignition.then(|| spec.user_data.clone()),
-        nics: Vec::new(),
+        primary_nic: nic_device(&settings, 0)?,
+        nics,
         firmware,
         tpm: settings.tpm == Some(true),
         // This repeats `root_bus` for older releases, which read only `sata`.
@@ -72,28 +84,51 @@ pub(crate) fn from_spec(spec: &VmSpec, media: &[Option<Medium>]) -> Result<Hardw
         windows: settings.os == Some(GuestOs::Windows),
         boot_order: settings.boot_order.iter().map(boot_device).collect(),
         cdroms: media.iter().take(drive_count).cloned().collect(),
-        boot_disks: boot_disks(spec)?,
+        boot_entries: boot_entries(spec, &settings)?,
+        huge_page_bytes: settings.huge_pages.map(wire::HugePages::bytes),
+        pinned_cpus: settings.pinned_cpus,
         generation_id: spec.generation_id.clone(),
     })
 }
 
-/// Returns the disks that the firmware sees, in boot order, or none if it sees only the first.
-fn boot_disks(spec: &VmSpec) -> Result<Vec<Option<DiskId>>, VmError> {
-    let mut disks = vec![(spec.root_options.unwrap_or_default().boot_index, None)];
+pub(crate) fn nic_device(settings: &VmSettings, index: u8) -> Result<NicDevice, VmError> {
+    let device = settings.nic_device(index);
+    let pci_address = device.pci_address.map(TryInto::try_into).transpose();
+    Ok(NicDevice {
+        model: device.model.map(|model| match model {
+            NicModel::E1000 => Model::E1000,
+            NicModel::E1000e => Model::E1000e,
+            NicModel::Vmxnet3 => Model::Vmxnet3,
+            _ => Model::Virtio,
+        }),
+        pci_address: pci_address.map_err(|error| VmError::Spec(format!("NIC {index}: {error}")))?,
+    })
+}
+
+/// Returns the disks and NICs that the firmware sees, in boot order, or none if it sees only the first disk.
+fn boot_entries(spec: &VmSpec, settings: &VmSettings) -> Result<Vec<BootEntry>, VmError> {
+    let mut entries = vec![(
+        spec.root_options.unwrap_or_default().boot_index,
+        BootEntry::FirstDisk,
+    )];
     for volume in &spec.volumes {
         let options = spec.volume_options.get(&volume.volume_id);
         if let Some(options) = options.filter(|options| options.boot_index > 0) {
-            disks.push((
-                options.boot_index,
-                Some(DiskId::try_from(volume.volume_id.clone())?),
-            ));
+            let id = DiskId::try_from(volume.volume_id.clone())?;
+            entries.push((options.boot_index, BootEntry::Volume(id)));
         }
     }
-    if disks.len() == 1 {
+    for nic in &settings.nic_devices {
+        entries.extend(
+            nic.boot_index
+                .map(|boot_index| (boot_index.into(), BootEntry::Nic(nic.index))),
+        );
+    }
+    if entries.len() == 1 {
         return Ok(Vec::new());
     }
-    disks.sort_by_key(|(boot_index, _)| *boot_index);
-    Ok(disks.into_iter().map(|(_, disk)| disk).collect())
+    entries.sort_by_key(|(boot_index, _)| *boot_index);
+    Ok(entries.into_iter().map(|(_, entry)| entry).collect())
 }
 
 /// Returns the medium in each CD-ROM drive, or `None` for an empty drive. In rescue mode, all drives are

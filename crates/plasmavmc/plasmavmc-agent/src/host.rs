@@ -6,6 +6,9 @@ use std::time::Duration;
 
 use plasmavmc_client::agent::{HostDevice, HostFeature, HostInfo, RunningPlatform, VmSpec};
 use plasmavmc_client::container;
+use plasmavmc_client::hardware::HugePages;
+use plasmavmc_core::pci::Chipset;
+use plasmavmc_hypervisor::kvm::huge_pages;
 use plasmavmc_hypervisor::{Hypervisor, Machine, Platform};
 
 use crate::node::{DEFAULT_HYPERVISOR, Node};
@@ -56,6 +59,17 @@ fn microvm_features(node: &Node) -> impl Iterator<Item = HostFeature> {
     }])
 }
 
+/// Lists the sizes of which the host has huge pages. Most hosts have none, so those are not reported as missing.
+fn huge_page_features() -> impl Iterator<Item = HostFeature> {
+    let sizes = HugePages::ALL
+        .into_iter()
+        .filter(|size| huge_pages::has_pool(size.bytes()));
+    sizes.map(|size| HostFeature {
+        name: size.feature().to_owned(),
+        missing: None,
+    })
+}
+
 pub(crate) fn info(node: &Node, hypervisor: &dyn Hypervisor) -> Option<HostInfo> {
     let host = hypervisor.host_info()?;
     let features = host.features.iter().map(|feature| HostFeature {
@@ -78,7 +92,10 @@ pub(crate) fn info(node: &Node, hypervisor: &dyn Hypervisor) -> Option<HostInfo>
         cpu_vendor: host.cpu_vendor.clone(),
         cpu_flags: host.cpu_flags.clone(),
         address_bits: host.address_bits,
-        features: features.chain(microvm_features(node)).collect(),
+        features: features
+            .chain(microvm_features(node))
+            .chain(huge_page_features())
+            .collect(),
         devices: devices.collect(),
     })
 }
@@ -101,6 +118,11 @@ pub(crate) fn running_platform(machine: &dyn Machine) -> Option<RunningPlatform>
 pub(crate) fn platform(spec: &VmSpec) -> Platform {
     let settings = spec.settings().unwrap_or_default();
     Platform {
+        chipset: if settings.is_i440fx() {
+            Chipset::I440fx
+        } else {
+            Chipset::Q35
+        },
         cpu_model: settings.cpu_model,
         machine_type: settings.machine_type.or_else(|| spec.pinned_machine_type.clone()),
     }

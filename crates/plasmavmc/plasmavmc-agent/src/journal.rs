@@ -245,6 +245,7 @@ mod tests {
                     5,
                     TransferStats {
                         sent_bytes: 1 << 20,
+                        disk_bytes: 0,
                         paused_ms: 90,
                     },
                 )),

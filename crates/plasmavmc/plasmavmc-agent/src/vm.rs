@@ -36,6 +36,7 @@ mod lease_state;
 mod machine_spec;
 mod migration;
 mod migration_receiver;
+mod migration_replica;
 mod nics;
 mod poll;
 mod power;

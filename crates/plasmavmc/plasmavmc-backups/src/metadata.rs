@@ -198,7 +198,7 @@ impl Metadata {
             vm_description: vm.description.clone(),
             identity: Some(vm.identity()),
             machine_type: if vm.hypervisor == Hypervisor::KVM {
-                vm.pinned_machine_type.clone()
+                vm.last_machine_type().map(str::to_owned)
             } else {
                 None
             },

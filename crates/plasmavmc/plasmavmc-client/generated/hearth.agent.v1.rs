@@ -1828,7 +1828,7 @@ pub struct HostInfo {
     /// such as "7.2.22"; empty if QEMU cannot be run
     #[prost(string, tag = "1")]
     pub qemu_version: ::prost::alloc::string::String,
-    /// oldest first
+    /// those of i440fx, then those of q35; each oldest first
     #[prost(string, repeated, tag = "2")]
     pub machine_types: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(string, repeated, tag = "3")]
@@ -2043,7 +2043,7 @@ pub struct BridgedLease {
     pub address: ::prost::alloc::string::String,
 }
 /// What a running guest has. Where the VmSpec differs, a change is pending until the guest is started again.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RunningConfig {
     /// including hot-plugged ones
     #[prost(uint32, tag = "1")]
@@ -2068,6 +2068,9 @@ pub struct RunningConfig {
     /// why a live change failed; it is retried
     #[prost(string, tag = "9")]
     pub error: ::prost::alloc::string::String,
+    /// of the disks that started with one, by volume ID; "" is the first disk
+    #[prost(map = "string, uint32", tag = "10")]
+    pub boot_indexes: ::std::collections::HashMap<::prost::alloc::string::String, u32>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AgentMessage {
@@ -2342,6 +2345,9 @@ pub struct MigrateOut {
     /// 0: no limit
     #[prost(uint64, tag = "102")]
     pub max_bytes_per_second: u64,
+    /// set if the target has the VM's replica: the id of the replica that the old disks become
+    #[prost(string, tag = "103")]
+    pub reversed_replica: ::prost::alloc::string::String,
     /// the VM is stopped, and its files are copied (feature "offline_migration")
     #[prost(bool, tag = "100")]
     pub offline: bool,
@@ -2378,6 +2384,9 @@ pub struct Passage {
     /// with handed_over
     #[prost(uint32, tag = "100")]
     pub copied_volumes: u32,
+    /// with handed_over: the bytes sent for disks, without the guest's memory
+    #[prost(uint64, tag = "101")]
+    pub disk_bytes: u64,
     /// it has failed, and why; the guest is where it was
     #[prost(string, tag = "7")]
     pub trouble: ::prost::alloc::string::String,
@@ -2467,6 +2476,9 @@ pub struct VmSpec {
     /// a UUID (feature level 2)
     #[prost(string, optional, tag = "193")]
     pub generation_id: ::core::option::Option<::prost::alloc::string::String>,
+    /// a warm import may write to its disks in place (feature level 2)
+    #[prost(bool, tag = "210")]
+    pub unfinished_import: bool,
     /// of the root disk or boot volume (feature level 2)
     #[prost(message, optional, tag = "194")]
     pub root_options: ::core::option::Option<DiskOptions>,
@@ -4231,7 +4243,7 @@ pub mod node_holdings_server {
 pub struct TransferFrame {
     #[prost(
         oneof = "transfer_frame::Kind",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15"
     )]
     pub kind: ::core::option::Option<transfer_frame::Kind>,
 }
@@ -4265,7 +4277,40 @@ pub mod transfer_frame {
         Answer(super::ChunkAnswer),
         #[prost(message, tag = "12")]
         PrepareRebuild(super::PrepareRebuild),
+        #[prost(message, tag = "13")]
+        Digest(super::DigestRequest),
+        #[prost(message, tag = "14")]
+        Digests(super::DigestPage),
+        /// overwrites ranges of the disk in place
+        #[prost(message, tag = "15")]
+        Patch(super::TransferRequest),
     }
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DigestRequest {
+    #[prost(message, optional, tag = "1")]
+    pub disk: ::core::option::Option<TransferRequest>,
+    /// without `chunks`: one digest for each chunk from here on that is not zero
+    #[prost(uint64, tag = "2")]
+    pub offset: u64,
+    /// the digests of the blocks of the chunks at these offsets
+    #[prost(uint64, repeated, tag = "3")]
+    pub chunks: ::prost::alloc::vec::Vec<u64>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DigestPage {
+    #[prost(message, repeated, tag = "1")]
+    pub chunks: ::prost::alloc::vec::Vec<ChunkDigests>,
+    /// the first chunk that the page does not cover
+    #[prost(uint64, optional, tag = "2")]
+    pub next_offset: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ChunkDigests {
+    #[prost(uint64, tag = "1")]
+    pub offset: u64,
+    #[prost(bytes = "vec", tag = "2")]
+    pub digests: ::prost::alloc::vec::Vec<u8>,
 }
 /// Fails unless the node can create a VM's new root disk, and keep the old one in its trash (agent feature "rebuild").
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -1,5 +1,7 @@
 //! A VM's list of disks: first the disk that it boots from, then its other volumes in the order of attachment.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -87,6 +89,22 @@ impl VmDisk {
             max_iops: self.max_iops,
             max_bytes_per_second: self.max_bytes_per_second,
         }
+    }
+}
+
+impl agent::VmSpec {
+    /// Returns the boot indexes of the disks that have one, by volume ID. The first disk has an empty ID.
+    #[must_use]
+    pub fn boot_indexes(&self) -> BTreeMap<String, u32> {
+        let first_disk = self.root_options.iter().map(|options| (String::new(), options));
+        let volumes = self
+            .volume_options
+            .iter()
+            .map(|(id, options)| (id.clone(), options));
+        let indexes = first_disk
+            .chain(volumes)
+            .map(|(id, options)| (id, options.boot_index));
+        indexes.filter(|(_, boot_index)| *boot_index > 0).collect()
     }
 }
 

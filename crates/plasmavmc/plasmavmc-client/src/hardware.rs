@@ -7,12 +7,16 @@ use utoipa::ToSchema;
 
 use crate::container::{ContainerImage, KernelImage};
 pub use crate::disks::DiskBus;
+use crate::nic_device::NicDevice;
+pub use crate::nic_device::NicModel;
 use crate::settings::{VmDetails, VmSettings, is_default};
 use crate::{ClientError, PlasmaClient};
 
 /// The agent feature that is required for [`VmSettings::has_extended_hardware`] and for more than 64 KiB of
 /// user data.
 pub const EXTENDED_FEATURE: &str = "extended_hardware";
+/// The feature of a node that has CPUs for pinned vCPUs.
+pub const PINNED_CPUS_FEATURE: &str = "pinned-cpus";
 /// Maximum number of CD-ROM drives of a VM.
 pub const MAX_CDROM_DRIVES: u8 = 2;
 /// Maximum number of data disks that a VM can be created with.
@@ -29,19 +33,50 @@ pub enum Firmware {
     Uefi,
 }
 
-/// The model of a network card.
+/// The size of the host's pages that hold a guest's memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub enum HugePages {
+    /// Pages of 2 MiB.
+    #[serde(rename = "2MiB")]
+    TwoMib,
+    /// Pages of 1 GiB.
+    #[serde(rename = "1GiB")]
+    OneGib,
+}
+
+impl HugePages {
+    /// All sizes.
+    pub const ALL: [Self; 2] = [Self::TwoMib, Self::OneGib];
+
+    /// Returns the size of a page.
+    #[must_use]
+    pub const fn bytes(self) -> u64 {
+        match self {
+            Self::TwoMib => 2 << 20,
+            Self::OneGib => 1 << 30,
+        }
+    }
+
+    /// Returns the feature of a node that has pages of this size.
+    #[must_use]
+    pub const fn feature(self) -> &'static str {
+        match self {
+            Self::TwoMib => "huge-pages-2m",
+            Self::OneGib => "huge-pages-1g",
+        }
+    }
+}
+
+/// A VM's chipset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
-pub enum NicModel {
-    /// virtio-net.
-    Virtio,
-    /// Intel 82540EM, for guests without virtio drivers.
-    E1000,
-    /// Intel 82574L.
-    E1000e,
-    /// VMware's paravirtual card.
-    Vmxnet3,
+pub enum Chipset {
+    /// Intel Q35, with PCI Express.
+    Q35,
+    /// Intel 440FX, with conventional PCI. It has no Secure Boot and no passthrough devices.
+    I440fx,
 }
 
 /// The kind of a guest's operating system.
@@ -233,6 +268,39 @@ impl VmSettings {
             self.volume_buses.remove(index);
         }
         tail_has_different_buses
+    }
+
+    /// Returns the card of the NIC at `index`.
+    #[must_use]
+    pub fn nic_device(&self, index: u8) -> NicDevice {
+        let device = self.nic_devices.iter().find(|device| device.index == index);
+        device.cloned().unwrap_or_else(|| NicDevice::new(index))
+    }
+
+    /// Replaces the card of one NIC.
+    pub fn set_nic_device(&mut self, device: NicDevice) {
+        self.nic_devices.retain(|other| other.index != device.index);
+        if !device.is_default() {
+            self.nic_devices.push(device);
+            self.nic_devices.sort_by_key(|device| device.index);
+        }
+    }
+
+    /// Returns the model that the guest sees for the NIC at `index`.
+    #[must_use]
+    pub fn model_of_nic(&self, index: u8) -> NicModel {
+        let default = match self.nic_model {
+            // The secondary NICs of q35 are on PCIe ports, so they are the related PCIe card.
+            Some(NicModel::E1000) if index > 0 && !self.is_i440fx() => NicModel::E1000e,
+            model => model.unwrap_or(NicModel::Virtio),
+        };
+        self.nic_device(index).model.unwrap_or(default)
+    }
+
+    /// Whether the VM has the chipset i440fx instead of q35.
+    #[must_use]
+    pub fn is_i440fx(&self) -> bool {
+        self.chipset == Some(Chipset::I440fx)
     }
 
     /// Whether the VM starts with UEFI, which Secure Boot implies.

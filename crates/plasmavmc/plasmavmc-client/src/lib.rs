@@ -49,8 +49,10 @@ pub mod integrity;
 pub mod labels;
 pub mod maintenance;
 pub mod metrics;
+pub mod migration;
 mod network_types;
 pub mod networks;
+pub mod nic_device;
 pub mod nics;
 mod orphan_types;
 pub mod overlay;
@@ -79,6 +81,7 @@ pub mod update;
 mod usage_types;
 pub mod vm_transfer;
 mod volume_types;
+pub mod warm_import;
 
 pub use console::Console;
 pub use plasmavmc_dns::{names, relay};

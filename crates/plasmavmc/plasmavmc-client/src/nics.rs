@@ -7,6 +7,7 @@ use reqwest::Method;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::nic_device::{NicDevice, NicModel};
 use crate::settings::VmDetails;
 use crate::{ClientError, PlasmaClient};
 
@@ -83,6 +84,27 @@ pub struct NicCreate {
     /// Disables anti-spoofing and security groups. Only for projects that the bridged network trusts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unfiltered: bool,
+    /// The card's model. Default: the VM's `nic_model`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub model: Option<NicModel>,
+    /// The card's PCI address, such as `00:12.0`, after which Linux names the interface. Default: chosen by the node.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pci_address: Option<String>,
+    /// The card's place among the boot indexes of the disks. Default: the guest does not boot from it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1, maximum = 255)]
+    pub boot_index: Option<u8>,
+}
+
+impl NicCreate {
+    /// Returns `device` with the model, PCI address and boot index that this request gives.
+    #[must_use]
+    pub fn applied_to(&self, mut device: NicDevice) -> NicDevice {
+        device.model = self.model.or(device.model);
+        device.pci_address = self.pci_address.clone().or(device.pci_address);
+        device.boot_index = self.boot_index.or(device.boot_index);
+        device
+    }
 }
 
 /// Changes to a NIC. Omitted fields are unchanged.
@@ -126,6 +148,28 @@ pub struct NicUpdate {
     /// Disables anti-spoofing and security groups. Only for projects that the bridged network trusts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unfiltered: Option<bool>,
+    /// The card's model from the next start on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub model: Option<NicModel>,
+    /// The card's PCI address from the next start on; an empty string lets the node choose.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pci_address: Option<String>,
+    /// The card's place among the boot indexes of the disks from the next start on; 0 removes it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(maximum = 255)]
+    pub boot_index: Option<u8>,
+}
+
+impl NicUpdate {
+    /// Returns `device` with the changes of this request.
+    #[must_use]
+    pub fn applied_to(&self, mut device: NicDevice) -> NicDevice {
+        device.model = self.model.or(device.model);
+        let address = self.pci_address.clone().or(device.pci_address);
+        device.pci_address = address.filter(|address| !address.is_empty());
+        device.boot_index = self.boot_index.or(device.boot_index).filter(|index| *index > 0);
+        device
+    }
 }
 
 /// A NIC of a VM.
@@ -169,6 +213,15 @@ pub struct Nic {
     /// trusts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub unfiltered: bool,
+    /// The card's model.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub model: Option<NicModel>,
+    /// The card's PCI address; omitted if the node chooses it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pci_address: Option<String>,
+    /// The card's place among the boot indexes of the disks; omitted if the guest does not boot from it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub boot_index: Option<u8>,
 }
 
 /// The NICs of a VM.

@@ -48,6 +48,9 @@ pub struct Replication {
     /// The last start from a replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_failover: Option<ReplicaFailover>,
+    /// Amount of disk data sent by the migration that turned the VM's old disks into this replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration_transferred_bytes: Option<u64>,
     /// The last check of the replica. Only get responses include it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]

@@ -121,19 +121,14 @@ impl PlasmaClient {
             .await
     }
 
-    /// Requests live migration of a running VM to another node.
+    /// Like [`Self::request_migration`], without a bandwidth limit.
     pub async fn migrate_vm(
         &self,
         project: &Name,
         vm: &Name,
         options: &VmMigrate,
     ) -> Result<Vm, ClientError> {
-        let path = vm_path(project, vm, "/migrate");
-        self.mutate(
-            "migrating a VM",
-            self.rest.request(Method::POST, &path).json(options),
-        )
-        .await
+        self.request_migration(project, vm, &options.clone().into()).await
     }
 
     /// Requests that a running VM be paused.

@@ -16,7 +16,10 @@ use utoipa::ToSchema;
 use crate::agent::VmSpec;
 use crate::container::{Container, ContainerDetails};
 use crate::disks::{DiskOptions, VmDisk};
-use crate::hardware::{BootDevice, Cdrom, DataDisk, DiskBus, Firmware, GuestOs, NicModel};
+use crate::hardware::{
+    BootDevice, Cdrom, Chipset, DataDisk, DiskBus, Firmware, GuestOs, HugePages, NicModel,
+};
+use crate::nic_device::NicDevice;
 use crate::nics::{Nic, NicCreate};
 use crate::rest::{ClientError, PAGE_SIZE, PlasmaClient};
 use crate::types::{Explanation, PageQuery, Vm, VmCreate};
@@ -34,6 +37,9 @@ pub struct VmSettings {
     /// The guest's operating system. For a new VM, `windows` changes the defaults to UEFI, Secure Boot, a TPM, SATA and e1000.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub os: Option<GuestOs>,
+    /// The chipset. Default: `q35`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub chipset: Option<Chipset>,
     /// Boot firmware. Default: the firmware that the image requires, otherwise `bios`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub firmware: Option<Firmware>,
@@ -46,9 +52,13 @@ pub struct VmSettings {
     /// Bus of the root disk. Default: `virtio`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub disk_bus: Option<DiskBus>,
-    /// Model of the network card. Default: `virtio`.
+    /// Model of the NICs that have none of their own. Default: `virtio`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nic_model: Option<NicModel>,
+    /// The cards of those NICs that have their own model, PCI address or boot index.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(max_items = 8)]
+    pub nic_devices: Vec<NicDevice>,
     /// Buses of the volumes, in attachment order. The last entry applies to all remaining volumes. Default:
     /// `virtio`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -80,6 +90,12 @@ pub struct VmSettings {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schema(maximum = 549_755_813_888_u64)]
     pub max_memory_bytes: Option<u64>,
+    /// Take the guest's memory from the node's huge pages of this size. The cluster must allow that for the project.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub huge_pages: Option<HugePages>,
+    /// Run each vCPU on a host CPU that no other pinned vCPU has. The cluster must allow that for the project.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub pinned_cpus: bool,
     /// The CPU model: `host`, an x86-64 level such as `x86-64-v3`, or one of QEMU's models. `baseline`
     /// resolves to the highest level that all nodes support. Default: the server's `default_cpu_model`,
     /// otherwise `host`.

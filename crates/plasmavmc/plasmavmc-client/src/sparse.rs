@@ -55,11 +55,21 @@ impl Encoder {
             if is_zero(block) {
                 continue;
             }
-            self.output.put_u64(block_offset);
-            self.output.put_uint(block.len() as u64, size_of::<u32>());
-            self.output.put_slice(block);
+            self.put_extent(block_offset, block);
         }
         self.take_output()
+    }
+
+    /// Like [`Self::extent`], but also encodes zeros. `data` has 1 byte to 4 MiB.
+    pub fn literal_extent(&mut self, offset: u64, data: &[u8]) -> Bytes {
+        self.put_extent(offset, data);
+        self.take_output()
+    }
+
+    fn put_extent(&mut self, offset: u64, data: &[u8]) {
+        self.output.put_u64(offset);
+        self.output.put_uint(data.len() as u64, size_of::<u32>());
+        self.output.put_slice(data);
     }
 
     /// Removes the encoded bytes from the buffer and adds them to the running checksum.
@@ -71,10 +81,7 @@ impl Encoder {
     /// Encodes a single zero byte at `offset`. Unlike [`Self::extent`], this always produces output, so that
     /// the receiver does not time out during a long run of zeros.
     pub fn keep_alive(&mut self, offset: u64) -> Bytes {
-        self.output.put_u64(offset);
-        self.output.put_u32(1);
-        self.output.put_u8(0);
-        self.take_output()
+        self.literal_extent(offset, &[0])
     }
 
     /// Returns the end of the stream: the terminator and the checksum.

@@ -59,6 +59,10 @@ pub struct VmImportQuery {
     pub dry_run: bool,
     /// The body is a VM stream in Hearth's sparse encoding, as the CLI sends it.
     pub sparse: bool,
+    /// Begin a warm import: create the VM with empty disks, or return the one that an earlier request has
+    /// created. Only the description is read from the VM stream.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub warm: bool,
 }
 
 /// The parameters of an export.
@@ -131,6 +135,9 @@ pub struct ImportedNic {
     /// The NIC's new network; omitted for the shared network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<String>,
+    /// The PCI address, if the source's address is preserved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pci_address: Option<String>,
     /// The MAC address, if the source's address is preserved.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mac: Option<String>,

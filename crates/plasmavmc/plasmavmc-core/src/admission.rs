@@ -47,6 +47,8 @@ pub enum Activity {
     Copy,
     /// Deletes a volume.
     DeleteVolume,
+    /// Writes changes to the disks of a warm import, or finishes it.
+    Sync,
     /// Fills the disks of a new VM or volume from a clone's source or a backup.
     Provision,
     /// A job, such as a restore, has reserved the VM and keeps it stopped until the job has filled its disks.
@@ -59,7 +61,7 @@ pub enum Activity {
 
 impl Activity {
     /// The activities that can be requested. The others are only states that a VM or volume can be in.
-    pub const REQUESTS: [Self; 20] = [
+    pub const REQUESTS: [Self; 21] = [
         Self::Start,
         Self::Stop,
         Self::Pause,
@@ -80,6 +82,7 @@ impl Activity {
         Self::Detach,
         Self::Copy,
         Self::DeleteVolume,
+        Self::Sync,
     ];
 
     /// Returns whether the activity reads or changes disks. A request that does not is never delayed by work
@@ -114,7 +117,7 @@ impl Activity {
             Self::Attach => "being attached",
             Self::Detach => "being detached",
             Self::Copy | Self::FailingCopy => "being copied",
-            Self::Provision | Self::Hold => "still receiving its disks",
+            Self::Sync | Self::Provision | Self::Hold => "still receiving its disks",
             Self::Stalled => "waiting for its node to finish a snapshot or rollback",
         }
     }
@@ -160,6 +163,7 @@ pub const fn admit(current: Activity, requested: Activity) -> Verdict {
         Metadata | DeleteSnapshot => Run,
         Update | Resize | Attach | Detach => match requested {
             Migrate => Queue,
+            Sync if matches!(current, Resize) => Queue,
             _ => Run,
         },
         Migrate => match requested {
@@ -217,12 +221,18 @@ pub const fn admit(current: Activity, requested: Activity) -> Verdict {
         Provision => match requested {
             Delete | DeleteVolume => Supersede,
             Snapshot | Rollback | Clone | Migrate | Restore | Detach => Refuse,
-            Export | Import | Resize | Attach | Copy => Queue,
+            Export | Import | Resize | Attach | Copy | Sync => Queue,
             _ => Run,
+        },
+        Sync => match requested {
+            Delete => Supersede,
+            Stop | Metadata => Run,
+            Sync | Resize => Queue,
+            _ => Refuse,
         },
         // `Hold` and `Stalled` may never end, so no request is queued behind them.
         Hold => match requested {
-            Stop | Delete | Metadata | Resize | Export | Copy => Run,
+            Stop | Delete | Metadata | Resize | Export | Copy | Sync => Run,
             _ => Refuse,
         },
         Stalled => match requested {
@@ -240,7 +250,7 @@ const fn admit_move(current: Activity) -> Verdict {
     match current {
         Metadata | DeleteSnapshot => Verdict::Run,
         // Waiting would not help: the disks are being deleted, or the activity may never end.
-        Delete | DeleteVolume | Hold | Stalled | FailingCopy => Verdict::Refuse,
+        Delete | DeleteVolume | Sync | Hold | Stalled | FailingCopy => Verdict::Refuse,
         _ => Verdict::Queue,
     }
 }

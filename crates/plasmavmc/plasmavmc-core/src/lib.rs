@@ -38,6 +38,7 @@ mod lifecycle;
 mod migration;
 pub mod nic;
 mod operation;
+pub mod pci;
 pub mod platform;
 mod protocol;
 mod quota;

@@ -54,6 +54,8 @@ pub struct MigrationReport {
     pub remaining_bytes: u64,
     /// How many local volumes the source has copied.
     pub copied_volumes: usize,
+    /// The bytes that the source has sent for disks. Set at the handover.
+    pub disk_bytes: u64,
     /// Why the migration failed. Empty if it has not.
     pub error: String,
 }

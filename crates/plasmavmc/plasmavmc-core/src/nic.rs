@@ -164,6 +164,12 @@ impl AddressRange {
     }
 }
 
+impl From<Ipv4Addr> for AddressRange {
+    fn from(address: Ipv4Addr) -> Self {
+        Self(address.into())
+    }
+}
+
 impl FromStr for AddressRange {
     type Err = NicValueError;
 

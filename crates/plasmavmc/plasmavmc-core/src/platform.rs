@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::pci::Chipset;
+
 /// The CPU model that passes the node's own CPU through. It is the default.
 pub const HOST_CPU: &str = "host";
 /// The levels of the x86-64 psABI, best first.
@@ -25,7 +27,7 @@ const MAX_LISTED_FLAGS: usize = 6;
 pub struct Host {
     /// For example, `7.2.22`.
     pub qemu_version: String,
-    /// The supported machine types, oldest first.
+    /// The supported machine types, oldest first within each chipset.
     pub machine_types: Vec<String>,
     /// The CPU models that the node can run with all of their flags.
     pub cpu_models: BTreeSet<String>,
@@ -258,10 +260,11 @@ pub fn cpu_baseline(hosts: &[&Host]) -> Option<&'static str> {
     LEVELS.into_iter().find(|level| common.contains(level))
 }
 
-/// Returns the newest machine type that every host supports.
+/// Returns the newest machine type of `chipset` that every host supports.
 #[must_use]
-pub fn latest_machine_type<'a>(hosts: &[&'a Host]) -> Option<&'a str> {
-    let mut newest_first = hosts.first()?.machine_types.iter().rev();
+pub fn latest_machine_type<'a>(hosts: &[&'a Host], chipset: Chipset) -> Option<&'a str> {
+    let all = hosts.first()?.machine_types.iter();
+    let mut newest_first = all.rev().filter(|name| chipset.has_machine_type(name));
     let common = newest_first.find(|name| hosts.iter().all(|host| host.machine_types.contains(name)));
     common.map(String::as_str)
 }
@@ -399,7 +402,8 @@ mod tests {
         assert_eq!(cpu_baseline(&[&new, &amd]), Some("x86-64-v3"));
         assert_eq!(cpu_baseline(&[&new, &old]), Some("x86-64-v2"));
         assert_eq!(cpu_baseline(&[]), None);
-        assert_eq!(latest_machine_type(&[&new, &amd]), Some("q10"));
-        assert_eq!(latest_machine_type(&[&new, &old]), Some("q7"));
+        assert_eq!(latest_machine_type(&[&new, &amd], Chipset::Q35), Some("q10"));
+        assert_eq!(latest_machine_type(&[&new, &old], Chipset::Q35), Some("q7"));
+        assert_eq!(latest_machine_type(&[&new, &old], Chipset::I440fx), None);
     }
 }

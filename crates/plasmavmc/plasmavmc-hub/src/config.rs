@@ -107,6 +107,9 @@ pub struct PlasmaConfig {
     /// Limit on the bytes per second that each migration sends, at least 16 MiB. Default: unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub migration_bytes_per_second: Option<u64>,
+    /// Names of the projects whose VMs may have huge pages and pinned vCPUs. Default: none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub dedicated_resource_projects: Vec<String>,
     /// File with 32 random bytes, identical on every server. The key that encrypts the secrets of backup
     /// targets is derived from it. Without this file, no target can be added.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -189,7 +189,11 @@ pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> A
             node: migration.to.to_string(),
             address: migration.state.address.clone().unwrap_or_default(),
             offline: migration.offline,
-            max_bytes_per_second: config.migration_bytes_per_second.unwrap_or(0),
+            max_bytes_per_second: lowest_limit([
+                config.migration_bytes_per_second,
+                migration.max_bytes_per_second,
+            ]),
+            reversed_replica: migration.reversed_replica.clone().unwrap_or_default(),
             volumes: migration
                 .volumes
                 .iter()
@@ -214,6 +218,16 @@ pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> A
             ..crate::storage::disk_plan(vm)
         }),
     }
+}
+
+/// Returns the lowest of the limits that are set. In the arguments and the result, 0 means no limit.
+fn lowest_limit(limits: [Option<u64>; 2]) -> u64 {
+    limits
+        .into_iter()
+        .flatten()
+        .filter(|limit| *limit > 0)
+        .min()
+        .unwrap_or(0)
 }
 
 /// Builds the assignment that makes a node delete its leftover copy of a VM that it no longer owns.
@@ -246,6 +260,7 @@ pub(crate) fn migration_report(progress: &agent::Passage) -> MigrationReport {
         sent_bytes: progress.sent_bytes,
         remaining_bytes: progress.left_bytes,
         copied_volumes: progress.copied_volumes as usize,
+        disk_bytes: progress.disk_bytes,
         error: progress.trouble.clone(),
     }
 }
@@ -330,6 +345,7 @@ fn vm_spec(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> VmSpec {
         name: vm.name.to_string(),
         project: vm.project.to_string(),
         hostname: vm.name.to_string(),
+        unfinished_import: vm.warm_import().is_some(),
         vcpus: vm.resources.vcpus,
         memory_bytes: vm.resources.memory_bytes,
         image: vm.image.as_ref().map(image_ref),

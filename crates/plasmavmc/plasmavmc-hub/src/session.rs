@@ -770,8 +770,15 @@ impl Session {
                 let removal = convert::removal_assignment(vm, observation.epoch, &evicted);
                 return self.send_delta(ListChanges::upserting(vec![removal])).await;
             }
+            if observation.epoch < evicted.epoch {
+                // An earlier instance is gone. The node may have received the VM again since this report.
+                let removal = convert::removal_assignment(vm, evicted.epoch, &evicted);
+                return self.send_delta(ListChanges::upserting(vec![removal])).await;
+            }
             // The evicted instance is gone, or a newer one has replaced it.
-            store.delete_eviction_record(&self.node, vm).await?;
+            store
+                .delete_eviction_record(&self.node, vm, evicted.epoch)
+                .await?;
         }
         self.send_delta(ListChanges::removing(vm.to_string())).await
     }

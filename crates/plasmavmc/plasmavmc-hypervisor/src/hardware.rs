@@ -2,9 +2,10 @@
 
 use std::path::PathBuf;
 
+use plasmavmc_core::pci::Chipset;
 use serde::{Deserialize, Serialize};
 
-use crate::{DiskId, ImageFormat};
+use crate::{DiskId, ImageFormat, NicDevice, NicModel};
 
 /// Maximum number of CD-ROM drives per guest.
 pub const MAX_CDROMS: usize = 2;
@@ -26,10 +27,21 @@ pub enum Firmware {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BootDevice {
-    /// The disks in [`Hardware::boot_disks`].
+    /// The disks and NICs in [`Hardware::boot_entries`].
     Disk,
     /// The CD-ROM drives, in order.
     Cdrom,
+}
+
+/// A disk or NIC that the firmware may boot from.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BootEntry {
+    /// The root disk or boot volume.
+    FirstDisk,
+    Volume(DiskId),
+    /// The NIC with this index.
+    Nic(u8),
 }
 
 /// The bus of a disk.
@@ -97,6 +109,8 @@ pub struct Hardware {
     pub boot_order: Vec<BootDevice>,
     /// One entry per CD-ROM drive, with the medium that is inserted at startup.
     pub cdroms: Vec<Option<Medium>>,
+    #[serde(skip_serializing_if = "NicDevice::is_default")]
+    pub primary_nic: NicDevice,
     /// The secondary NICs present at startup.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nics: Vec<crate::SecondaryNic>,
@@ -109,10 +123,15 @@ pub struct Hardware {
     pub pcie_nic: Option<PcieNic>,
     /// The host devices passed through to the guest.
     pub devices: Vec<plasmavmc_core::device::Functions>,
-    /// The disks that the firmware sees, in boot order. `None` is the disk that the VM boots from, which is the
-    /// only one if the list is empty.
+    /// The disks and NICs that the firmware sees, in boot order. If the list is empty, it sees only the first disk.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub boot_disks: Vec<Option<DiskId>>,
+    pub boot_entries: Vec<BootEntry>,
+    /// The size of the huge pages that hold the guest's memory, if it has any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub huge_page_bytes: Option<u64>,
+    /// Whether each vCPU runs on a host CPU of its own.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub pinned_cpus: bool,
     /// The VM generation ID, a UUID. It tells the guest when its disks have gone back in time.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub generation_id: Option<String>,
@@ -137,15 +156,16 @@ impl Hardware {
             .unwrap_or_default()
     }
 
-    /// Returns the QEMU device for a NIC on a PCIe port, or `None` for virtio. The `e1000` is not a PCIe
-    /// device, so a guest that asks for it gets the related `e1000e` on these ports.
-    pub(crate) fn emulated_nic(&self) -> Option<&'static str> {
-        match self.pcie_nic {
-            Some(PcieNic::Vmxnet3) => Some("vmxnet3"),
-            Some(PcieNic::E1000e) => Some("e1000e"),
-            None if self.e1000 => Some("e1000e"),
-            None => None,
-        }
+    /// Returns the model of the NIC at `index`, whose own options are `device`.
+    pub(crate) fn nic_model(&self, chipset: Chipset, index: u8, device: NicDevice) -> NicModel {
+        device.model.unwrap_or(match self.pcie_nic {
+            Some(PcieNic::Vmxnet3) => NicModel::Vmxnet3,
+            Some(PcieNic::E1000e) => NicModel::E1000e,
+            // The secondary NICs of q35 are on PCIe ports, so they are the related PCIe card.
+            None if self.e1000 && index > 0 && chipset == Chipset::Q35 => NicModel::E1000e,
+            None if self.e1000 => NicModel::E1000,
+            None => NicModel::Virtio,
+        })
     }
 
     /// Returns QEMU's `bootindex` for the first device of a kind, or `None` if the guest may not boot from
@@ -157,16 +177,16 @@ impl Hardware {
         };
         let position = order.iter().position(|listed| *listed == device)?;
         // Leave room after each kind for the indexes of its further devices.
-        Some(position * MAX_CDROMS.max(self.boot_disks.len()))
+        Some(position * MAX_CDROMS.max(self.boot_entries.len()))
     }
 
-    /// Returns QEMU's `bootindex` for a volume, or for the disk that the VM boots from.
-    pub(crate) fn disk_boot_index(&self, volume: Option<&DiskId>) -> Option<usize> {
-        let disks = match self.boot_disks.as_slice() {
-            [] => &[None],
-            disks => disks,
+    /// Returns QEMU's `bootindex` for a disk or NIC.
+    pub(crate) fn entry_boot_index(&self, entry: &BootEntry) -> Option<usize> {
+        let entries = match self.boot_entries.as_slice() {
+            [] => &[BootEntry::FirstDisk],
+            entries => entries,
         };
-        let position = disks.iter().position(|disk| disk.as_ref() == volume)?;
+        let position = entries.iter().position(|listed| listed == entry)?;
         Some(self.boot_index(BootDevice::Disk)? + position)
     }
 }

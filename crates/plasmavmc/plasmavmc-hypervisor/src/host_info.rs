@@ -1,8 +1,9 @@
 //! The capabilities of a host, and the platform properties that a running guest depends on.
 
+use plasmavmc_core::pci::Chipset;
 use serde::{Deserialize, Serialize};
 
-/// The CPU model and machine type that a VM requests.
+/// The CPU model, chipset and machine type that a VM requests.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Platform {
@@ -11,6 +12,8 @@ pub struct Platform {
     /// One of [`HostInfo::machine_types`]. Defaults to the type of the VM's last start on this host, or else
     /// the newest.
     pub machine_type: Option<String>,
+    #[serde(skip_serializing_if = "Chipset::is_default")]
+    pub chipset: Chipset,
 }
 
 /// The properties that another host must match to take over a running guest.
@@ -36,7 +39,7 @@ pub struct RunningPlatform {
 pub struct HostInfo {
     /// For example `7.2.22`. Empty if QEMU cannot be run.
     pub qemu_version: String,
-    /// The versioned q35 machine types, oldest first.
+    /// The versioned machine types of i440fx, then those of q35; each oldest first.
     pub machine_types: Vec<String>,
     /// The CPU models whose flags this host supports completely.
     pub cpu_models: Vec<String>,

@@ -63,7 +63,9 @@ pub use error::HypervisorError;
 pub use firecracker::FirecrackerBackend;
 pub use guest_agent::{ExecOutput, ExecSpec, GuestAgent, GuestAgentError, GuestInterface, GuestOs};
 pub use guest_probe::{AgentChannel, BootProgress, DiskCounters, GuestProbe};
-pub use hardware::{BootDevice, DiskBus, DiskLimits, Firmware, Hardware, MAX_CDROMS, Medium, PcieNic};
+pub use hardware::{
+    BootDevice, BootEntry, DiskBus, DiskLimits, Firmware, Hardware, MAX_CDROMS, Medium, PcieNic,
+};
 pub use host_info::{HostFeature, HostInfo, Platform, RunningPlatform};
 pub use hypervisor::{
     AdoptOutcome, Capabilities, DiskFault, Hypervisor, IncomingMigration, Inventory, Machine, MachineInfo,
@@ -73,7 +75,7 @@ pub use intent::ExitReason;
 pub use kvm::KvmBackend;
 pub use microvm::{ContainerSpec, MicroVmSpec, has_init};
 pub use movable::{MovableMachine, movable_machines};
-pub use nic_spec::{Forward, NetBackend, NicId, NicSpec, SecondaryNic};
+pub use nic_spec::{Forward, NetBackend, NicDevice, NicId, NicModel, NicSpec, SecondaryNic};
 pub use process::{ProcessIdentity, cpu_time_ms, host_boot_id};
 pub use qemu_errors::QmpErrorKind;
 pub use registry::{HostSettings, HypervisorRegistry};

@@ -2,6 +2,7 @@
 
 use std::net::SocketAddrV4;
 
+use plasmavmc_core::pci::PciAddress;
 use serde::{Deserialize, Serialize};
 
 use crate::HypervisorError;
@@ -30,6 +31,43 @@ pub enum NetBackend {
     },
 }
 
+/// The model of a network card.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NicModel {
+    Virtio,
+    E1000,
+    E1000e,
+    Vmxnet3,
+}
+
+impl NicModel {
+    /// Returns the name of QEMU's device.
+    pub(crate) const fn driver(self) -> &'static str {
+        match self {
+            Self::Virtio => "virtio-net-pci",
+            Self::E1000 => "e1000",
+            Self::E1000e => "e1000e",
+            Self::Vmxnet3 => "vmxnet3",
+        }
+    }
+}
+
+/// The options of one card. Without them, it has the model of the guest's [`crate::Hardware`], and an address that
+/// follows from its index.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NicDevice {
+    pub model: Option<NicModel>,
+    pub pci_address: Option<PciAddress>,
+}
+
+impl NicDevice {
+    pub(crate) fn is_default(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 /// The primary network card.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NicSpec {
@@ -55,6 +93,8 @@ pub struct SecondaryNic {
     pub mac: String,
     /// The name of an existing single-queue tap device.
     pub tap: String,
+    #[serde(default, skip_serializing_if = "NicDevice::is_default")]
+    pub device: NicDevice,
 }
 
 impl SecondaryNic {

@@ -6,6 +6,7 @@ mod layer_guards;
 #[path = "support/monitor.rs"]
 mod monitor;
 mod qemu;
+mod qemu_dedicated;
 mod qemu_dirty_pages;
 mod qemu_disks;
 mod qemu_export;

@@ -5,11 +5,12 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use plasmavmc_hypervisor::kvm::layers::enable_tuning;
+use plasmavmc_core::pci::Chipset;
+use plasmavmc_hypervisor::kvm::layers::{Chain, Step, enable_tuning};
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{
-    Accelerator, AcceleratorKind, AdoptOutcome, DiskBus, DiskId, DiskLimits, Hypervisor, ImageFormat,
-    KvmBackend, Machine, MachineSpec, VolumeDisk,
+    Accelerator, AcceleratorKind, AdoptOutcome, BootEntry, DiskBus, DiskId, DiskLimits, Hypervisor,
+    ImageFormat, KvmBackend, Machine, MachineSpec, VolumeDisk,
 };
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -108,8 +109,8 @@ impl Fixture {
 async fn the_bios_sees_a_second_disk_only_if_it_has_a_boot_index() {
     let fixture = Fixture::new();
     let volumes = fixture.volumes(1).await;
-    let both = vec![None, Some(volumes[0].id.clone())];
-    for (bus, boot_disks, expected) in [
+    let both = vec![BootEntry::FirstDisk, BootEntry::Volume(volumes[0].id.clone())];
+    for (bus, boot_entries, expected) in [
         (DiskBus::Scsi, Vec::new(), '0'),
         (DiskBus::Scsi, both.clone(), '1'),
         (DiskBus::Virtio, both, '1'),
@@ -118,7 +119,7 @@ async fn the_bios_sees_a_second_disk_only_if_it_has_a_boot_index() {
         let mut spec = fixture.boot_sector_guest(&name, volumes.clone());
         spec.hardware.root_bus = bus;
         spec.hardware.volume_buses = vec![bus];
-        spec.hardware.boot_disks = boot_disks;
+        spec.hardware.boot_entries = boot_entries;
         let mut machine = fixture.backend.start(&spec).await.unwrap();
         let printed = wait::until_async("the guest has read its disk", GUEST_TIMEOUT, async || {
             let console = machine.console_history(4096).unwrap();
@@ -217,4 +218,91 @@ async fn limits_outlast_a_snapshot_and_a_small_write_above_it_stays_small() {
     // Without subclusters, the writes would take 6.25 MiB.
     assert!(allocated_bytes < WRITES * 4096 + MIB, "{allocated_bytes}");
     machine.end().await.unwrap();
+}
+
+#[tokio::test]
+async fn i440fx_boots_with_emulated_devices_and_the_most_volumes() {
+    let fixture = Fixture::new();
+    let volumes = fixture.volumes(24).await;
+    let last = BootEntry::Volume(volumes[23].id.clone());
+    let mut spec = fixture.boot_sector_guest("i440fx", volumes);
+    spec.platform.chipset = Chipset::I440fx;
+    // Any file serves as cloud-init's drive, which is on SATA like the root disk.
+    spec.seed = Some(spec.disk.image.clone());
+    spec.hardware.sata = true;
+    spec.hardware.windows = true;
+    spec.hardware.cdroms = vec![None, None];
+    spec.hardware.volume_buses = vec![DiskBus::Sata, DiskBus::Scsi, DiskBus::Pvscsi, DiskBus::Virtio];
+    spec.hardware.boot_entries = vec![BootEntry::FirstDisk, last];
+    let mut machine = fixture.backend.start(&spec).await.unwrap();
+    assert!(machine.platform().unwrap().machine_type.starts_with("pc-i440fx-"));
+    wait::until_async("the guest has read its second disk", GUEST_TIMEOUT, async || {
+        let console = machine.console_history(4096).unwrap();
+        String::from_utf8_lossy(&console).contains("disk=1").then_some(())
+    })
+    .await;
+    machine.end().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn layers_with_partly_written_clusters_are_merged_and_absorb_their_image() {
+    enable_tuning();
+    let fixture = Fixture::new();
+    let spec = fixture.boot_sector_guest("merges", Vec::new());
+    let root = [fixture.backend.root_disk(&spec.id).unwrap()];
+    let write = |commands: &'static [&str]| {
+        move |dir: &Path| disk_io(dir, commands.iter().map(|command| (*command).to_owned()))
+    };
+    let mut machine = fixture.backend.start(&spec).await.unwrap();
+    for flattens in [false, true] {
+        (machine, ()) = fixture
+            .with_monitor(machine, write(&["write -q -P 1 1M 128k"]))
+            .await;
+        let parent = machine.layers().unwrap().freeze(&root).await.unwrap().remove(0);
+        // The child has the start of a cluster. In the first round it is also the larger layer.
+        let child_writes = write(&["write -q -P 2 1M 4k", "write -q -P 3 4M 4M", "flush"]);
+        (machine, ()) = fixture.with_monitor(machine, child_writes).await;
+
+        let mut step = Some(if flattens {
+            Step::Flatten
+        } else {
+            Step::MergeActive(parent)
+        });
+        while let Some(current) = step {
+            let layers = machine.layers().unwrap();
+            if let Step::Remove(_) = current {
+                root[0].apply(&current).await.unwrap();
+            } else {
+                assert!(layers.begin_merge(&root[0], &current).await.unwrap());
+                while !layers.merge_is_done().await.unwrap() {
+                    tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+                }
+            }
+            step = root[0].tree().unwrap().next_step();
+        }
+    }
+    machine.end().await.unwrap();
+    assert!(Chain::read(&root[0].active).unwrap().frozen.is_empty());
+    let qemu_io = |path: &Path, commands: &[&str]| {
+        let mut process = std::process::Command::new("qemu-io");
+        process.args(commands.iter().flat_map(|command| ["-c", command]));
+        assert!(process.arg(path).status().unwrap().success(), "{commands:?}");
+    };
+    qemu_io(
+        &root[0].active,
+        &["read -q -P 2 1M 4k", "read -q -P 1 1028k 124k"],
+    );
+
+    let dir = tempfile::tempdir().unwrap();
+    let mut disk_spec = spec.disk.clone();
+    disk_spec.image = dir.path().join("image");
+    disk_spec.format = ImageFormat::Raw;
+    fs::write(&disk_spec.image, vec![4; 1 << 20]).unwrap();
+    let mut disk = root[0].clone();
+    disk.active = dir.path().join("disk.qcow2");
+    disk.create_root(&disk_spec).await.unwrap();
+    qemu_io(&disk.active, &["write -q -P 5 0 4k"]);
+    disk.absorb_image().await.unwrap();
+    fs::remove_file(&disk_spec.image).unwrap();
+    qemu_io(&disk.active, &["read -q -P 5 0 4k", "read -q -P 4 4k 1020k"]);
 }

@@ -59,7 +59,7 @@ pub use direct_io::AlignedBuffer;
 pub use error::ImportError;
 pub use import::prepare;
 pub use iso::is_iso_file;
-pub use local::{flatten, needs_flattening};
+pub use local::{Writers, flatten, needs_flattening};
 pub use options::{Limits, Options, StoredFormat};
 pub use prepared::{DataDisk, Kind, PreparedImage, Requirements};
 pub use qcow2_writer::Qcow2Writer;

@@ -36,6 +36,36 @@ pub(crate) enum AllowedDirs<'a> {
     Only(&'a [PathBuf]),
 }
 
+/// Whether a running VM may be writing to a disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Writers {
+    #[default]
+    Refused,
+    /// What is read is then not consistent.
+    Allowed,
+}
+
+impl Writers {
+    /// Fails if a running VM has `path` open for writing, and that is refused.
+    pub(crate) fn check(self, path: &Path) -> Result<(), ImportError> {
+        if self == Self::Refused && is_being_written(&open_file(path, AllowedDirs::Any)?.0) {
+            return Err(ImportError::unusable(
+                format!("cannot read `{}`: a running VM is writing to it", path.display()),
+                "shut that VM down; only `hearth vm import --sync` reads a running VM",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns the options with which `qemu-img` opens such a disk.
+    const fn qemu_img_options(self) -> &'static [&'static str] {
+        match self {
+            Self::Refused => &[],
+            Self::Allowed => &["--force-share"],
+        }
+    }
+}
+
 /// A disk whose files have been checked.
 #[derive(Debug)]
 pub(crate) struct LocalDisk {
@@ -49,12 +79,12 @@ pub(crate) struct LocalDisk {
     /// Whether `qemu-img map` can be trusted for this disk. It cannot for a vmdk that has several files: the
     /// map does not say which extent file has the data, and does not notice a changed parent.
     is_mappable: bool,
+    writers: Writers,
 }
 
 #[derive(Debug)]
 pub(crate) struct Layer {
     pub(crate) path: Arc<Path>,
-    file_bytes: u64,
 }
 
 /// A layer that has yet to be opened.
@@ -81,8 +111,8 @@ struct LayerInfo {
 }
 
 impl LayerInfo {
-    fn query(path: &Path, format: DiskFormat) -> Result<Self, ImportError> {
-        let info: Value = qemu_img_json(&["info"], format, path)?;
+    fn query(path: &Path, format: DiskFormat, writers: Writers) -> Result<Self, ImportError> {
+        let info: Value = qemu_img_json(&["info"], format, path, writers)?;
         let backing_name = info["full-backing-filename"]
             .as_str()
             .or(info["backing-filename"].as_str());
@@ -136,7 +166,7 @@ fn is_large_and_sparse(path: &Path, file: &File, format: DiskFormat) -> Option<b
         return None;
     }
     let path = path.canonicalize().ok()?;
-    let sizes: Value = qemu_img_json(&["measure", "-O", "qcow2"], format, &path).ok()?;
+    let sizes: Value = qemu_img_json(&["measure", "-O", "qcow2"], format, &path, Writers::Refused).ok()?;
     // Compacting pays off if it brings the file below the upload limit, or halves it.
     let compacted_bytes = sizes["required"].as_u64()?;
     Some(compacted_bytes < LARGE_FILE_BYTES || compacted_bytes < length / 2)
@@ -150,7 +180,12 @@ pub fn flatten(path: &Path, target: &Path) -> Result<(), ImportError> {
     let path = path.canonicalize()?;
     let allowed_dirs = Vec::from_iter(path.parent().map(Path::to_owned));
     let declared_format = None;
-    let disk = LocalDisk::open(&path, declared_format, AllowedDirs::Only(&allowed_dirs))?;
+    let disk = LocalDisk::open(
+        &path,
+        declared_format,
+        AllowedDirs::Only(&allowed_dirs),
+        Writers::Refused,
+    )?;
     disk.convert("qcow2", target)
 }
 
@@ -160,6 +195,7 @@ impl LocalDisk {
         path: &Path,
         format: Option<DiskFormat>,
         allowed_dirs: AllowedDirs<'_>,
+        writers: Writers,
     ) -> Result<Self, ImportError> {
         // The top layer replaces these placeholders.
         let mut disk = Self {
@@ -168,6 +204,7 @@ impl LocalDisk {
             layers: Vec::new(),
             flat_extents: None,
             is_mappable: true,
+            writers,
         };
         let mut next = Some(LayerReference {
             path: std::path::absolute(path)?,
@@ -190,6 +227,7 @@ impl LocalDisk {
     ) -> Result<Option<LayerReference>, ImportError> {
         let is_top_layer = self.layers.is_empty();
         let (file, length) = open_file(path, allowed_dirs)?;
+        self.writers.check(path)?;
         let content = if path.is_file() {
             detect(&file)?
         } else {
@@ -216,7 +254,7 @@ impl LocalDisk {
             })
         } else if is_vmdk_descriptor {
             self.is_mappable = false;
-            Some(parse_vmdk_descriptor(path, allowed_dirs)?)
+            Some(parse_vmdk_descriptor(path, allowed_dirs, self.writers)?)
         } else {
             check_image_structure(path, &file, format)?;
             None
@@ -228,7 +266,7 @@ impl LocalDisk {
         let info = if flat_extents.is_some() {
             LayerInfo::default()
         } else {
-            LayerInfo::query(path, format)?
+            LayerInfo::query(path, format, self.writers)?
         };
         if let Some(vmdk_extents) = &info.vmdk_extents {
             // QEMU skips the extents that it does not understand, and then reports a smaller disk.
@@ -244,7 +282,10 @@ impl LocalDisk {
             if info.backing.is_some() || !is_single_file {
                 self.is_mappable = false;
             }
-            check_vmdk_tables(path)?;
+            // The tables of a running VM may be in the middle of an update.
+            if self.writers == Writers::Refused {
+                check_vmdk_tables(path)?;
+            }
         }
 
         // The top layer determines the disk's size and format.
@@ -257,10 +298,7 @@ impl LocalDisk {
             self.format = format;
             self.flat_extents = flat_extents;
         }
-        self.layers.push(Layer {
-            path: path.into(),
-            file_bytes: length,
-        });
+        self.layers.push(Layer { path: path.into() });
 
         // QEMU reports the full path of a local backing file. Anything else is a URL or a `json:` name.
         if let Some(backing) = &info.backing
@@ -298,8 +336,13 @@ impl LocalDisk {
         if !self.is_mappable {
             return Ok(None);
         }
-        let entries: Vec<MapEntry> = qemu_img_json(&["map"], self.format, self.path())
+        let entries: Vec<MapEntry> = qemu_img_json(&["map"], self.format, self.path(), self.writers)
             .map_err(|error| error.in_file(&self.path().display()))?;
+        // The lengths are read after the map, because the file of a running VM grows.
+        let mut file_lengths = Vec::new();
+        for layer in &self.layers {
+            file_lengths.push(open_file(&layer.path, AllowedDirs::Any)?.1);
+        }
         let mut extents = Vec::new();
         for entry in entries {
             // Ranges of zeros are normally left out. But QEMU also reports the missing part of a truncated
@@ -313,16 +356,17 @@ impl LocalDisk {
             let Some(offset) = entry.offset else {
                 return Ok(None);
             };
-            let Some(layer) = self.layers.get(entry.depth) else {
+            let Some((layer, file_bytes)) = self.layers.get(entry.depth).zip(file_lengths.get(entry.depth))
+            else {
                 return Ok(None);
             };
-            if offset + entry.length > layer.file_bytes.next_multiple_of(SECTOR) {
+            if offset + entry.length > file_bytes.next_multiple_of(SECTOR) {
                 let error = ImportError::damaged(self.format.name(), "it refers to data past its end");
                 return Err(error.in_file(&layer.path.display()));
             }
             extents.push(Extent {
                 start: entry.start,
-                length: entry.length.min(layer.file_bytes.saturating_sub(offset)),
+                length: entry.length.min(file_bytes.saturating_sub(offset)),
                 file: layer.path.clone(),
                 offset,
             });
@@ -334,6 +378,7 @@ impl LocalDisk {
         let target = std::path::absolute(target)?;
         let files = [self.path().as_os_str(), target.as_os_str()];
         let arguments = ["convert", "-O", output_format, "-f", self.format.driver()];
+        let arguments = [&arguments, self.writers.qemu_img_options()].concat();
         qemu_img(&arguments, self.format, &files).map_err(|error| error.in_file(&self.path().display()))?;
         Ok(())
     }
@@ -419,12 +464,13 @@ pub(crate) fn open_file(path: &Path, allowed_dirs: AllowedDirs<'_>) -> Result<(F
         ));
     }
     let mut file = File::open(canonical).map_err(unreadable)?;
+    // A guest may have written to the device by another path, such as librbd, since an earlier sync read it.
     #[cfg(target_os = "linux")]
-    if is_being_written(&file) {
-        return Err(read_error(
-            &"a running VM is writing to it",
-            "shut that VM down, or import a backup of it",
-        ));
+    if is_device {
+        use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
+        let whole_device = 0;
+        posix_fadvise(&file, 0, whole_device, PosixFadviseAdvice::POSIX_FADV_DONTNEED)
+            .map_err(|errno| unreadable(errno.into()))?;
     }
     let length = file.seek(SeekFrom::End(0)).map_err(unreadable)?;
     Ok((file, length))
@@ -443,6 +489,11 @@ fn is_being_written(file: &File) -> bool {
         l_pid: 0,
     };
     fcntl(file, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok() && lock.l_type != F_UNLCK as i16
+}
+
+#[cfg(not(target_os = "linux"))]
+const fn is_being_written(_: &File) -> bool {
+    false
 }
 
 /// Reads a descriptor's text. QEMU rewrites that text in place. If its random content ID gets shorter, a few
@@ -469,7 +520,11 @@ fn parse_sectors_as_bytes(sectors: &str) -> Option<u64> {
 }
 
 /// Extent lines have the form `ACCESS SECTORS TYPE "FILE" OFFSET` (see "Virtual Disk Format 5.0").
-fn parse_vmdk_descriptor(descriptor: &Path, allowed_dirs: AllowedDirs<'_>) -> Result<Layout, ImportError> {
+fn parse_vmdk_descriptor(
+    descriptor: &Path,
+    allowed_dirs: AllowedDirs<'_>,
+    writers: Writers,
+) -> Result<Layout, ImportError> {
     let text = read_descriptor_text(descriptor)?;
 
     let mut size_bytes = 0_u64;
@@ -501,6 +556,7 @@ fn parse_vmdk_descriptor(descriptor: &Path, allowed_dirs: AllowedDirs<'_>) -> Re
                 Some(sectors) => parse_sectors_as_bytes(sectors).ok_or_else(invalid)?,
             };
             let (_, available) = open_file(&path, allowed_dirs)?;
+            writers.check(&path)?;
             let is_flat = matches!(kind, "FLAT" | "VMFS");
             if is_flat {
                 let needed = offset + length;
@@ -573,9 +629,15 @@ fn qemu_img_json<T: DeserializeOwned>(
     command: &[&str],
     format: DiskFormat,
     path: &Path,
+    writers: Writers,
 ) -> Result<T, ImportError> {
     let output = qemu_img(
-        &[command, &["--output=json", "-f", format.driver()]].concat(),
+        &[
+            command,
+            writers.qemu_img_options(),
+            &["--output=json", "-f", format.driver()],
+        ]
+        .concat(),
         format,
         &[path.as_os_str()],
     )?;

@@ -164,7 +164,9 @@ fn names_data_file(head: &[u8], header_length: u64) -> bool {
 fn check_complete(file: &File, header: &Header) -> Result<(), ImportError> {
     let file_bytes = file.metadata()?.len();
     let require_in_file = |offset: u64, length: u64| {
-        if length > 0 && offset.saturating_add(length) > file_bytes {
+        let end = offset.saturating_add(length);
+        // The file of a running VM may have grown since the check began.
+        if length > 0 && end > file_bytes && end > file.metadata()?.len() {
             return Err(damaged(format!(
                 "it refers to data past its end at byte {file_bytes}"
             )));

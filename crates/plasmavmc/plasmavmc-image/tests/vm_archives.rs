@@ -113,7 +113,6 @@ fn a_proxmox_backup_is_extracted_completely_or_rejected() {
             assert_eq!(
                 vm.warnings,
                 [
-                    "the chipset changes from i440fx to q35",
                     "not kept: `backup=0` of virtio1",
                     "not kept: disk virtio1, which was excluded from the backup"
                 ]
@@ -162,10 +161,13 @@ fn an_exported_ova_is_read_by_other_tools_and_imports_as_the_same_vm() {
         "name": "web", "vcpus": 2, "memory_bytes": 1 << 30, "uefi": true, "uuid": "7b10d7af-b932-4c66-b2c3-3996152ec465",
         "disks": [
             {"name": "disk1", "bus": "scsi", "serial": "<a&\"b>", "size_bytes": DISK_BYTES},
-            {"name": "disk2", "bus": "virtio", "size_bytes": contents[disk2].len()},
+            {"name": "disk2", "bus": "virtio", "size_bytes": contents[disk2].len(),
+             "options": {"boot_index": 2, "max_iops": 100, "max_bytes_per_second": 1 << 20}},
             {"name": "disk3", "bus": "sata", "size_bytes": 512},
         ],
-        "nics": [{"name": "nic1", "model": "virtio", "mac": "52:54:00:00:00:01", "network": "lan"}],
+        "nics": [{"name": "nic1", "model": "virtio", "mac": "52:54:00:00:00:01", "network": "lan",
+            "options": {"pci_address": "00:12.0", "boot_index": 3, "mtu": 9000, "ingress_bits_per_second": 64_000, "egress_bits_per_second": 128_000}}],
+        "options": {"chipset": "i440fx"},
         "uefi_variables_bytes": contents[uefi_variables].len(),
     }))
     .unwrap();
@@ -181,12 +183,6 @@ fn an_exported_ova_is_read_by_other_tools_and_imports_as_the_same_vm() {
     fixture.sh("[ $(tar -tf web.ova | head -n 1) = web.ovf ]");
     fixture.sh("tar -xf web.ova; sha256sum --strict -c web.mf");
     fixture.sh("qemu-img compare disk.raw web-disk1.vmdk");
-
-    // An OVF's firmware sees all disks.
-    let mut vm = vm;
-    for (disk, boot_index) in vm.disks.iter_mut().zip(1..) {
-        disk.options.boot_index = Some(boot_index);
-    }
 
     // Import it as a server does, and as the CLI does.
     let server_lookup = None;

@@ -123,7 +123,6 @@ fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
         [
             "not kept: the snapshot `before`",
             "not kept: the 2 sockets; all CPUs become cores of one",
-            "the chipset changes from i440fx to q35",
             "not kept: `bootSize: 256M`",
             "not kept: `hostpci0: 0000:01:00`",
             "not kept: `firewall=1` of net0",
@@ -216,13 +215,7 @@ fn a_vmware_vm_is_read_through_its_snapshots_and_extents() {
             "nic 00:0c:29:0c:0d:0e: model E1000e, network 'VM Network'",
         ]
     );
-    assert_eq!(
-        vm.warnings,
-        [
-            "disk nvme0:0 moves from nvme to sata",
-            "the chipset changes from i440bx to q35"
-        ]
-    );
+    assert_eq!(vm.warnings, ["disk nvme0:0 moves from nvme to sata"]);
     assert!(vm.windows);
 
     // The second disk equals `disk.raw`. The first also has the write to its snapshot.

@@ -118,6 +118,10 @@ impl Store {
                 guest_data_revision: vm.updates.guest_data_revision,
                 movable: vm.ha,
                 hotplug: true,
+                boot_indexes: vm
+                    .boot_indexes()
+                    .filter_map(|(id, index)| Some((id, index?.into())))
+                    .collect(),
                 error: String::new(),
             }),
             disks: previous.and_then(|previous| previous.disks),

@@ -476,9 +476,17 @@ impl Store {
         Ok(evictions)
     }
 
-    /// Deletes an eviction record after the node's agent has removed its copy of the VM.
-    pub async fn delete_eviction_record(&self, node: &Name, vm: VmId) -> Result<(), StoreError> {
-        let txn = Txn::new().then([Op::delete(keys::evicted(node, vm))]);
+    /// Deletes an eviction record after the node's agent has removed its copy of the VM in `epoch`. The record of a
+    /// later eviction stays.
+    pub async fn delete_eviction_record(&self, node: &Name, vm: VmId, epoch: u64) -> Result<(), StoreError> {
+        let key = keys::evicted(node, vm);
+        let stored = self.get::<EvictedRecord>(&key).await?;
+        let Some(stored) = stored.filter(|stored| stored.value.epoch <= epoch) else {
+            return Ok(());
+        };
+        let txn = Txn::new()
+            .when([unchanged(&key, stored.revision)])
+            .then([Op::delete(key)]);
         self.txn("forgetting an evicted VM", txn).await.map(drop)
     }
 }

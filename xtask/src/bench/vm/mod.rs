@@ -7,6 +7,8 @@ mod backup;
 mod bare;
 mod cli;
 mod containers;
+mod import;
+mod migration;
 mod process;
 mod scrub;
 mod start;
@@ -34,8 +36,10 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
     args.parts.iter().try_for_each(|part| match part {
         VmPart::Start => start::run(hearth, &bare, rounds),
         VmPart::Throughput => throughput::run(hearth, &bare, rounds, &args.gib),
+        VmPart::Import => import::run(hearth, &args.dir, rounds, &args.gib),
         VmPart::Containers => containers::run(hearth, &args.dir, rounds),
         VmPart::Scrub => scrub::run(hearth, rounds),
+        VmPart::Migration => migration::run(hearth, rounds),
         VmPart::Backup => backup::run(hearth, &args.dir, rounds, &args.gib),
     })
 }

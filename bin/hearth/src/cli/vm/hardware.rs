@@ -2,7 +2,9 @@
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::{Args, Subcommand};
-use plasmavmc_client::hardware::{BootDevice, DiskBus, Firmware, GuestOs, MAX_CDROM_DRIVES, NicModel};
+use plasmavmc_client::hardware::{
+    BootDevice, Chipset, DiskBus, Firmware, GuestOs, MAX_CDROM_DRIVES, NicModel,
+};
 use plasmavmc_client::settings::VmSettings;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -15,6 +17,9 @@ pub(crate) struct HardwareArgs {
     /// Guest operating system. A new VM with `windows` defaults to UEFI, Secure Boot, a TPM, SATA, e1000, 2 CPUs and 4GiB
     #[arg(long, ignore_case = true, value_parser = one_of::<GuestOs>(&["linux", "windows", "other"]))]
     os: Option<GuestOs>,
+    /// Chipset (default: q35)
+    #[arg(long, ignore_case = true, value_parser = one_of::<Chipset>(&["q35", "i440fx"]))]
+    chipset: Option<Chipset>,
     /// Firmware (default: what the image needs, else bios)
     #[arg(long, ignore_case = true, value_parser = one_of::<Firmware>(&["bios", "uefi"]))]
     firmware: Option<Firmware>,
@@ -27,7 +32,7 @@ pub(crate) struct HardwareArgs {
     /// Bus of the root disk (default: virtio)
     #[arg(long, ignore_case = true, value_parser = disk_bus())]
     disk_bus: Option<DiskBus>,
-    /// Model of the network card (default: virtio)
+    /// Model of the NICs that have none of their own (default: virtio)
     #[arg(long, ignore_case = true, value_parser = nic_model())]
     nic_model: Option<NicModel>,
     /// Buses of the volumes, in the order of attachment; the last applies to all further ones (default: virtio)
@@ -92,6 +97,7 @@ impl HardwareArgs {
             _ => {}
         }
         settings.os = self.os.or(settings.os);
+        settings.chipset = self.chipset.or(settings.chipset);
         settings.firmware = self.firmware.or(settings.firmware);
         settings.secure_boot = self.secure_boot.or(settings.secure_boot);
         settings.tpm = self.tpm.or(settings.tpm);
@@ -125,12 +131,13 @@ pub(crate) fn format_setting(value: &impl Serialize) -> String {
 
 /// Returns the hardware rows for `hearth vm show` and `hearth image show`. A setting that is unset has an
 /// empty value.
-pub(crate) fn rows(settings: &VmSettings) -> [(&'static str, String); 11] {
+pub(crate) fn rows(settings: &VmSettings) -> [(&'static str, String); 12] {
     let boot_order: Vec<_> = settings.boot_order.iter().map(format_setting).collect();
     let volume_buses: Vec<_> = settings.volume_buses.iter().map(format_setting).collect();
     let cloud_init = if settings.no_cloud_init { "off" } else { "" };
     [
         ("os", format_setting(&settings.os)),
+        ("chipset", format_setting(&settings.chipset)),
         ("firmware", format_setting(&settings.firmware)),
         ("secure boot", format_setting(&settings.secure_boot)),
         ("tpm", format_setting(&settings.tpm)),

@@ -29,7 +29,7 @@ use super::wait::Wait;
 pub(crate) enum Vm {
     /// Create and start a VM
     Create(Box<VmCreate>),
-    /// Import a whole VM from Proxmox, libvirt, VMware or an OVA. It is stopped afterwards
+    /// Import a whole VM from Proxmox, libvirt, VMware or an OVA. It is stopped afterwards, except after a cutover
     Import(Box<transfer::VmImport>),
     /// Write a running or stopped VM with its volumes to an OVA file
     Export(transfer::VmExport),
@@ -91,9 +91,12 @@ pub(crate) enum Vm {
     Migrate {
         #[command(flatten)]
         vms: Vms,
-        /// Target node (default: chosen by the scheduler)
+        /// Target node (default: the node of the VM's replica, or else one that the scheduler chooses)
         #[arg(long)]
         to: Option<String>,
+        /// Send at most this much per second, such as 100MiB (at least 16MiB)
+        #[arg(long, value_name = "SIZE", value_parser = size)]
+        bandwidth: Option<u64>,
         #[command(flatten)]
         wait: Wait,
     },

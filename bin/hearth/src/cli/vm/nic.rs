@@ -3,8 +3,10 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use clap::{Args, Subcommand};
+use plasmavmc_client::hardware::NicModel;
 use plasmavmc_client::nics::{AllowedAddress, NicCreate};
 
+use super::hardware::nic_model;
 use crate::cli::wait::Wait;
 
 const PRIMARY_INDEX: u8 = 0;
@@ -110,6 +112,15 @@ pub(crate) struct NicOptions {
     /// On a bridged network, turn anti-spoofing and security groups off
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) unfiltered: Option<bool>,
+    /// Model of the card (default: the VM's --nic-model)
+    #[arg(long, ignore_case = true, value_parser = nic_model())]
+    pub(crate) model: Option<NicModel>,
+    /// PCI address, after which Linux names the interface, such as 00:12.0; '' lets the node choose
+    #[arg(long, value_name = "BUS:SLOT.0")]
+    pub(crate) pci_address: Option<String>,
+    /// Boot from the network, at this place among the boot indexes of the disks, 1 to 255; 0 turns that off
+    #[arg(long, value_name = "N")]
+    pub(crate) boot_index: Option<u8>,
 }
 
 #[derive(Args)]
@@ -221,11 +232,18 @@ fn set_nic_option(
         "mtu" => set_once(&mut nic.mtu, value.parse::<u16>())?,
         "ingress-limit" => set_once(&mut nic.ingress_bits_per_second, parse_rate(value))?,
         "egress-limit" => set_once(&mut nic.egress_bits_per_second, parse_rate(value))?,
+        "model" => set_once(
+            &mut nic.model,
+            serde_json::from_value(value.to_lowercase().into()),
+        )?,
+        "pci-address" => set_once(&mut nic.pci_address, value.parse::<String>())?,
+        "boot-index" => set_once(&mut nic.boot_index, value.parse::<u8>())?,
         "security-group" => nic.security_groups.push(value.to_owned()),
         "allow-address" => nic.allowed_addresses.push(parse_allowed_address(value)?),
         _ => {
             let message = "unknown key; use network, index, address, mac, security-group, allow-address, \
-                           mtu, ingress-limit, egress-limit, ipv6-address, trunk-vlan or unfiltered";
+                           mtu, ingress-limit, egress-limit, ipv6-address, trunk-vlan, unfiltered, \
+                           model, pci-address or boot-index";
             return Err(message.to_owned());
         }
     }

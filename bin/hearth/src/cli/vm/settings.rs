@@ -3,6 +3,7 @@
 
 use anyhow::Result;
 use clap::Args;
+use plasmavmc_client::hardware::HugePages;
 use plasmavmc_client::settings::VmSettings;
 
 use super::hardware::{self, HardwareArgs};
@@ -19,6 +20,12 @@ pub(crate) struct SettingsArgs {
     /// Most memory that the running guest can get by hot-plug (default: four times --memory, from 1GiB on)
     #[arg(long, value_name = "SIZE", value_parser = values::size)]
     max_memory: Option<u64>,
+    /// Take the memory from the node's huge pages of this size, if the project may
+    #[arg(long, value_name = "SIZE", ignore_case = true, value_parser = ["2MiB", "1GiB", "none"])]
+    huge_pages: Option<String>,
+    /// Run each vCPU on a host CPU of its own, if the project may
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true")]
+    pinned_cpus: Option<bool>,
     /// CPU model: host, baseline (the best x86-64 level that all nodes have), or a name from `hearth node show`
     #[arg(long, value_name = "MODEL")]
     cpu_model: Option<String>,
@@ -81,6 +88,12 @@ impl SettingsArgs {
         if let Some(protected) = self.deletion_protection {
             patch.insert("deletion_protection".to_owned(), protected.into());
         }
+        if let Some(pinned) = self.pinned_cpus {
+            patch.insert("pinned_cpus".to_owned(), pinned.into());
+        }
+        if self.huge_pages.is_some() {
+            patch.insert("huge_pages".to_owned(), serde_json::json!(settings.huge_pages));
+        }
         // An option that was given as `default` has no number, and so becomes `null`.
         for (name, option) in [
             ("start_order", self.start_order),
@@ -102,6 +115,11 @@ impl SettingsArgs {
         if self.machine_type.is_some() {
             settings.machine_type.clone_from(&self.machine_type);
         }
+        if let Some(size) = &self.huge_pages {
+            let is_named = |pages: &HugePages| hardware::format_setting(pages).eq_ignore_ascii_case(size);
+            settings.huge_pages = HugePages::ALL.into_iter().find(is_named);
+        }
+        settings.pinned_cpus = self.pinned_cpus.unwrap_or(settings.pinned_cpus);
         settings.max_vcpus = self.max_cpus.or(settings.max_vcpus);
         settings.max_memory_bytes = self.max_memory.or(settings.max_memory_bytes);
         if let Some(protected) = self.deletion_protection {
@@ -130,6 +148,8 @@ pub(crate) fn rows(settings: &VmSettings) -> Vec<(&'static str, String)> {
         ("start delay", number(settings.start_delay_s, " s")),
         ("shutdown timeout", number(settings.shutdown_timeout_s, " s")),
         ("deletion protection", flag(settings.deletion_protection)),
+        ("huge pages", hardware::format_setting(&settings.huge_pages)),
+        ("pinned cpus", flag(settings.pinned_cpus)),
         ("cpu model", settings.cpu_model.clone().unwrap_or_default()),
         (
             "max cpus",

@@ -21,6 +21,15 @@ pub(crate) struct VmImport {
     /// Show what would be created and what cannot be kept
     #[arg(long)]
     pub(crate) dry_run: bool,
+    /// Copy the disks while the source runs. Repeat it to send only what differs. The VM cannot start before the cutover
+    #[arg(long)]
+    pub(crate) sync: bool,
+    /// Send the remaining changes from the stopped source, verify every disk, and start the VM
+    #[arg(long, conflicts_with = "sync")]
+    pub(crate) cutover: bool,
+    /// Leave the VM stopped after the cutover
+    #[arg(long, requires = "cutover")]
+    pub(crate) no_start: bool,
     /// Further directory with the VM's files (repeatable)
     #[arg(long, value_name = "DIR")]
     pub(crate) search_dir: Vec<PathBuf>,

@@ -6,8 +6,9 @@ use std::time::Instant;
 use anyhow::Result;
 use hearth_types::{ErrorKind, ListOptions, Name};
 use plasmavmc_client::PlasmaClient;
+use plasmavmc_client::migration::MigrationRequest;
 use plasmavmc_client::settings::VmDetails;
-use plasmavmc_client::types::{VmMigrate, VmStop};
+use plasmavmc_client::types::VmStop;
 use plasmavmc_client::update::VmReboot;
 use sha2::{Digest, Sha256};
 
@@ -27,7 +28,7 @@ pub(super) enum Action {
     Stop(VmStop),
     Reboot(VmReboot),
     Reset,
-    Migrate(VmMigrate),
+    Migrate(MigrationRequest),
     Pause,
     Resume,
     Delete { purge: bool },
@@ -40,7 +41,7 @@ impl Action {
             Self::Stop(options) => client.stop_vm(project, name, options).await?.into(),
             Self::Reboot(options) => client.reboot_vm(project, name, options).await?,
             Self::Reset => client.reset_vm(project, name).await?.into(),
-            Self::Migrate(options) => client.migrate_vm(project, name, options).await?.into(),
+            Self::Migrate(options) => client.request_migration(project, name, options).await?.into(),
             Self::Pause => client.pause_vm(project, name).await?.into(),
             Self::Resume => client.resume_vm(project, name).await?.into(),
             Self::Delete { purge: true } => client.purge_vm(project, name).await?.into(),

@@ -24,7 +24,8 @@ mod vnc;
 mod wait;
 
 use anyhow::Result;
-use plasmavmc_client::types::{VmMigrate, VmRescue, VmSecurityGroups, VmStop};
+use plasmavmc_client::migration::MigrationRequest;
+use plasmavmc_client::types::{VmRescue, VmSecurityGroups, VmStop};
 use plasmavmc_client::update::VmReboot;
 
 use self::batch::Action;
@@ -78,7 +79,17 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             batch(vms, Action::Reboot(request), wait).await
         }
         Command::Reset { vms, wait } => batch(vms, Action::Reset, wait).await,
-        Command::Migrate { vms, to, wait } => batch(vms, Action::Migrate(VmMigrate { to }), wait).await,
+        Command::Migrate {
+            vms,
+            to,
+            bandwidth,
+            wait,
+        } => {
+            let mut request = MigrationRequest::default();
+            request.to = to;
+            request.bytes_per_second = bandwidth;
+            batch(vms, Action::Migrate(request), wait).await
+        }
         Command::MoveDisk { name, to, wait } => {
             let target_node = None;
             let updated = client

@@ -201,5 +201,8 @@ fn show(env: &Env, replication: Replication, vm: Name) -> Result<()> {
         integrity::describe(row.replication.integrity.as_ref()),
     ));
     fields.push(("last failover", failover.unwrap_or_default()));
+    if let Some(sent_bytes) = row.replication.migration_transferred_bytes {
+        fields.push(("sent by the migration", hearth_text::format::size(sent_bytes)));
+    }
     env.out.show(&row, &fields)
 }

@@ -15,6 +15,39 @@ pub const BACKUP_COPIES: Feature = Feature {
     ],
 };
 
+/// A migration builds on the replica, and leaves the old disks as the new one. An agent of the previous release
+/// would take the missing files for an empty disk.
+pub const REPLICA_MIGRATIONS: Feature = Feature {
+    id: "replica-migrations",
+    level: FeatureLevel(2),
+    summary: "migrations that send only what the target's replica lacks",
+    note: "",
+    stored: &[
+        "plasmavmc-agent::Greeting.verify",
+        "plasmavmc-agent::Manifest.replica",
+        "plasmavmc-agent::Message.verifying",
+        "plasmavmc-agent::Message.verifying.left_bytes",
+        "plasmavmc-agent::ReplicaSource",
+        "plasmavmc-agent::Seed",
+        "plasmavmc-agent::TransferStats.disk_bytes",
+        "plasmavmc-client::Replication.migration_transferred_bytes",
+        "plasmavmc-store::MigrationRecord.reversed_replica",
+        "plasmavmc-store::Replication.migration_bytes",
+    ],
+};
+
+/// One migration has its own bandwidth limit. The previous release would ignore the limit.
+pub const MIGRATION_BANDWIDTH: Feature = Feature {
+    id: "per-migration-bandwidth",
+    level: FeatureLevel(2),
+    summary: "`hearth vm migrate --bandwidth`",
+    note: "",
+    stored: &[
+        "plasmavmc-client::MigrationRequest",
+        "plasmavmc-store::MigrationRecord.max_bytes_per_second",
+    ],
+};
+
 /// A restore leaves some of a backup's disks out. The previous release would overwrite a surviving root disk.
 pub const LOST_DISK_RESTORES: Feature = Feature {
     id: "lost-disk-restores",
@@ -109,16 +142,67 @@ pub const DISK_LISTS: Feature = Feature {
     summary: "a disk's boot index and I/O limits, more than 8 volumes per VM, and VM generation IDs",
     note: "An existing VM gets a generation ID with `hearth vm update --new-generation-id`.",
     stored: &[
+        "plasmavmc-agent::LiveConfig",
         "plasmavmc-client::DiskOptions",
         "plasmavmc-client::VmConfig.disks",
         "plasmavmc-client::VmUpdate.disks",
         "plasmavmc-client::VmUpdate.new_generation_id",
         "plasmavmc-hypervisor::GuestProfile.extra_ports",
         "plasmavmc-hypervisor::GuestProfile.generation_id",
-        "plasmavmc-hypervisor::Hardware.boot_disks",
+        "plasmavmc-hypervisor::BootEntry",
+        "plasmavmc-hypervisor::Hardware.boot_entries",
         "plasmavmc-hypervisor::Hardware.generation_id",
+        "plasmavmc-store::RunningRecord.boot_indexes",
         "plasmavmc-store::VmRecord.disk_options",
         "plasmavmc-store::VmRecord.generation_id",
+    ],
+};
+
+/// The previous release cannot read these settings, and takes a VM's NICs to be in different networks.
+pub const CHIPSETS_AND_NIC_DEVICES: Feature = Feature {
+    id: "chipsets-and-nic-devices",
+    level: FeatureLevel(2),
+    summary: "a VM's chipset, a NIC's own model, PCI address and boot index, and several NICs in one network",
+    note: "Until then, an import changes the chipset to q35 with a warning.",
+    stored: &[
+        "plasmavmc-client::Chipset",
+        "plasmavmc-client::Nic.boot_index",
+        "plasmavmc-client::Nic.model",
+        "plasmavmc-client::Nic.pci_address",
+        "plasmavmc-client::NicCreate.boot_index",
+        "plasmavmc-client::NicCreate.model",
+        "plasmavmc-client::NicCreate.pci_address",
+        "plasmavmc-client::NicDevice",
+        "plasmavmc-client::NicUpdate.boot_index",
+        "plasmavmc-client::NicUpdate.model",
+        "plasmavmc-client::NicUpdate.pci_address",
+        "plasmavmc-client::VmSettings.chipset",
+        "plasmavmc-client::VmSettings.nic_devices",
+        "plasmavmc-core::Chipset",
+        "plasmavmc-core::PciAddress",
+        "plasmavmc-hypervisor::GuestProfile.nic_addresses",
+        "plasmavmc-hypervisor::Hardware.primary_nic",
+        "plasmavmc-hypervisor::NicDevice",
+        "plasmavmc-hypervisor::NicModel",
+        "plasmavmc-hypervisor::Platform.chipset",
+        "plasmavmc-hypervisor::SecondaryNic.device",
+    ],
+};
+
+/// The previous release cannot read these settings.
+pub const DEDICATED_RESOURCES: Feature = Feature {
+    id: "dedicated-resources",
+    level: FeatureLevel(2),
+    summary: "huge pages and pinned vCPUs",
+    note: "Set `plasmavmc.dedicated_resource_projects` and a node's `pinned_cpus` only afterwards.",
+    stored: &[
+        "plasmavmc-client::HugePages",
+        "plasmavmc-client::VmSettings.huge_pages",
+        "plasmavmc-client::VmSettings.pinned_cpus",
+        "plasmavmc-hub::PlasmaConfig.dedicated_resource_projects",
+        "plasmavmc-hypervisor::Hardware.huge_page_bytes",
+        "plasmavmc-hypervisor::Hardware.pinned_cpus",
+        "plasmavmc-hypervisor::Profile.host_cpus",
     ],
 };
 
@@ -132,8 +216,28 @@ pub const LAYER_TUNING: Feature = Feature {
     stored: &[],
 };
 
+/// The previous release would start such a VM after a restore from the trash, and cannot run its jobs.
+pub const WARM_IMPORTS: Feature = Feature {
+    id: "warm-imports",
+    level: FeatureLevel(2),
+    summary: "`hearth vm import --sync` and `--cutover`",
+    note: "",
+    stored: &[
+        "plasmavmc-client::CutoverQuery",
+        "plasmavmc-client::VmImportQuery.warm",
+        "plasmavmc-core::Activity.sync",
+        "plasmavmc-store::StartHold",
+        "plasmavmc-store::TransferKind.cut_over_import",
+        "plasmavmc-store::TransferKind.sync_import",
+        "plasmavmc-store::WarmImport",
+    ],
+};
+
 pub(super) const TABLE: &[Feature] = &[
+    WARM_IMPORTS,
     DISK_LISTS,
+    CHIPSETS_AND_NIC_DEVICES,
+    DEDICATED_RESOURCES,
     LAYER_TUNING,
     Feature {
         id: "import-options",
@@ -158,6 +262,8 @@ pub(super) const TABLE: &[Feature] = &[
     },
     MICROVMS,
     BACKUP_COPIES,
+    REPLICA_MIGRATIONS,
+    MIGRATION_BANDWIDTH,
     LOST_DISK_RESTORES,
     REBUILDS,
     PENDING_NICS,

@@ -1,16 +1,16 @@
-//! Limits the rate at which the connections of one migration send, all together.
+//! Limits the rate at which the connections of one migration send, all together, and counts their disk data.
 
 use std::io;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use plasmavmc_client::migration::MIN_BYTES_PER_SECOND;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep_until};
 
-/// A guest's write waits behind up to 16 MiB that each mirror has in flight. At a lower rate it could time out.
-const MIN_BYTES_PER_SECOND: u64 = 16 << 20;
 /// The longest burst after a pause. Timers are too coarse to pace each single write.
 const MAX_BURST: Duration = Duration::from_millis(50);
 
@@ -21,6 +21,7 @@ pub(crate) struct Bandwidth {
     bytes_per_second: u64,
     /// When the next write may start.
     busy_until: Arc<Mutex<Instant>>,
+    disk_bytes: Arc<AtomicU64>,
 }
 
 impl Bandwidth {
@@ -32,7 +33,13 @@ impl Bandwidth {
                 limit => limit.max(MIN_BYTES_PER_SECOND),
             },
             busy_until: Arc::new(Mutex::new(Instant::now())),
+            disk_bytes: Arc::default(),
         }
+    }
+
+    /// Returns what the streams have written so far, except for the guest's memory.
+    pub(crate) fn disk_bytes(&self) -> u64 {
+        self.disk_bytes.load(Ordering::Relaxed)
     }
 
     pub(crate) fn limit<S>(&self, stream: S) -> Limited<S> {
@@ -40,6 +47,7 @@ impl Bandwidth {
             stream,
             bandwidth: self.clone(),
             pause: None,
+            carries_memory: false,
         }
     }
 
@@ -59,6 +67,14 @@ pub(crate) struct Limited<S> {
     stream: S,
     bandwidth: Bandwidth,
     pause: Option<Pin<Box<Sleep>>>,
+    carries_memory: bool,
+}
+
+impl<S> Limited<S> {
+    /// Keeps further writes out of [`Bandwidth::disk_bytes`].
+    pub(crate) const fn begin_memory(&mut self) {
+        self.carries_memory = true;
+    }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Limited<S> {
@@ -68,6 +84,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Limited<S> {
             self.pause = None;
         }
         let written = ready!(Pin::new(&mut self.stream).poll_write(cx, bytes))?;
+        if !self.carries_memory {
+            self.bandwidth
+                .disk_bytes
+                .fetch_add(written as u64, Ordering::Relaxed);
+        }
         self.pause = self
             .bandwidth
             .charge(written, Instant::now())

@@ -45,13 +45,46 @@ pub(crate) struct Manifest {
     /// Set for a mirrored volume that has no frozen layers. The target creates an empty disk of this size.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     blank_bytes: Option<u64>,
+    /// Set if no layers are sent, because the target's replica has the disk's contents.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    replica: Option<ReplicaSource>,
     /// The bytes of an empty qcow2 image, which the source of a live migration sends in place of an active
     /// layer that has no backing file.
     #[serde(skip)]
     empty_active_layer: Option<Vec<u8>>,
 }
 
+/// The run from which the target's replica supplies a disk.
+#[derive(Debug, Serialize, Deserialize)]
+struct ReplicaSource {
+    checkpoint: String,
+    /// Whether a guest has the disk open, so that its later writes are mirrored.
+    is_open: bool,
+}
+
 impl Manifest {
+    /// Returns the manifest for a disk that the target takes from its replica, whose last run is `checkpoint`.
+    pub(crate) fn for_replicated_disk(disk: &LayeredDisk, checkpoint: &str, is_open: bool) -> Self {
+        let is_root_disk = disk.volume.is_none();
+        Self {
+            state_files: if is_root_disk {
+                state_file_names(disk)
+            } else {
+                Vec::new()
+            },
+            replica: Some(ReplicaSource {
+                checkpoint: checkpoint.to_owned(),
+                is_open,
+            }),
+            ..Self::default()
+        }
+    }
+
+    /// Returns the run that the target's replica must have, if the disk is taken from there.
+    pub(crate) fn replica_checkpoint(&self) -> Option<&str> {
+        self.replica.as_ref().map(|replica| replica.checkpoint.as_str())
+    }
+
     /// Returns the manifest for a live migration, or `None` if QEMU itself sends everything that is needed.
     ///
     /// The firmware state files are listed, although QEMU's migration carries the state that is in use. That
@@ -114,8 +147,9 @@ impl Manifest {
     }
 
     /// Whether the target only creates the active layer, so that QEMU must mirror the contents into it.
-    pub(crate) const fn needs_mirror(&self) -> bool {
-        self.parent.is_some() || self.blank_bytes.is_some()
+    pub(crate) fn needs_mirror(&self) -> bool {
+        let continues_replica = self.replica.as_ref().is_some_and(|replica| replica.is_open);
+        self.parent.is_some() || self.blank_bytes.is_some() || continues_replica
     }
 
     /// Copies the files within this node, through an in-memory pipe. Returns their total length.

@@ -26,7 +26,7 @@ const MAX_MESSAGE_BYTES: usize = 1 << 20;
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A peer that neither reads nor writes for this long has stalled.
 pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(120);
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const MIRROR_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Progress callback. Its arguments are the bytes copied and the bytes remaining.

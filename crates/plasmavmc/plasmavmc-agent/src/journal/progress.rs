@@ -64,9 +64,16 @@ pub(crate) struct Incoming {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct TransferStats {
     pub(crate) sent_bytes: u64,
+    /// The bytes sent for disks, without the guest's memory.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) disk_bytes: u64,
     /// How long the guest had been paused when the transfer completed.
     #[serde(rename = "stood_ms")]
     pub(crate) paused_ms: u64,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 impl Progress {

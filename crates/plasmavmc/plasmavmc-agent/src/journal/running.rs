@@ -1,5 +1,7 @@
 //! The configuration that a running guest actually has, which may differ from its assignment.
 
+use std::collections::BTreeMap;
+
 use plasmavmc_client::agent::{RunningConfig, VmSpec};
 use serde::{Deserialize, Serialize};
 
@@ -19,6 +21,9 @@ pub(crate) struct LiveConfig {
     pub(crate) movable: bool,
     /// Whether the guest may have spare capacity for hot-plug. Agents of older releases start guests without.
     pub(crate) hotplug: bool,
+    /// The boot indexes that the disks had at the start, by volume ID. The first disk has an empty ID.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) boot_indexes: BTreeMap<String, u32>,
 }
 
 impl LiveConfig {
@@ -39,6 +44,7 @@ impl LiveConfig {
             guest_data_revision: spec.guest_data_revision,
             movable: spec.movable,
             hotplug: false,
+            boot_indexes: spec.boot_indexes(),
         }
     }
 
@@ -62,6 +68,7 @@ impl LiveConfig {
             guest_data_revision: self.guest_data_revision,
             movable: self.movable,
             hotplug: self.hotplug,
+            boot_indexes: self.boot_indexes.clone().into_iter().collect(),
             error: error.to_owned(),
         }
     }

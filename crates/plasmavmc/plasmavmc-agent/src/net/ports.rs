@@ -42,6 +42,7 @@ impl Port {
             id: self.nic_id(),
             mac: nic.mac.clone(),
             tap: ifname.clone(),
+            device: Default::default(),
         })
     }
 }
@@ -258,6 +259,7 @@ impl Network {
                     id: port.nic_id(),
                     mac: guest.mac_text(),
                     tap: tap_name(&guest.id),
+                    device: Default::default(),
                 });
             }
         }

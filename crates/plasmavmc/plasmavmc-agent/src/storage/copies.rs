@@ -4,6 +4,7 @@
 //! Each copy is made in its own epoch, a number that rises over the life of the volume. To retire a copy is
 //! to either destroy it or move it to the trash. A new copy has a marker file until it has become the volume.
 
+use std::ops::RangeBounds;
 use std::path::Path;
 
 use hearth_disk::durable;
@@ -56,6 +57,8 @@ pub(super) async fn discard(node: &Node, order: &DiscardCopy) -> Result<(), Volu
     let Some(copy) = &order.copy else { return Ok(()) };
     let _lock = node.storage.lock(&copy.volume_id).await;
     node.storage.note_removal(&volume(copy));
+    // The location may still hold an older copy that another order sends to the trash.
+    carry_out_orders(node, &volume(copy), ..copy.epoch).await?;
     discard_locked(node, copy, &order.trash_item).await
 }
 
@@ -81,22 +84,33 @@ async fn discard_locked(node: &Node, copy: &VolumeCopy, trash_item: &str) -> Res
     }
 }
 
-/// Retires whatever occupies the location of a new copy. The caller must hold the volume's lock.
-///
-/// Pending discard orders for that location are carried out first, lowest epoch first. Any data that remains
-/// goes to the trash, unless it is an unfinished copy.
-pub(super) async fn clear(node: &Node, new: &Volume) -> Result<(), VolumeError> {
+/// Carries out the pending discard orders for the location of `copy` whose epoch is in `epochs`, lowest first.
+async fn carry_out_orders(
+    node: &Node,
+    copy: &Volume,
+    epochs: impl RangeBounds<u64>,
+) -> Result<(), VolumeError> {
     let mut orders = node.storage.discard_orders();
     orders.sort_by_key(|order| order.copy.as_ref().map(|copy| copy.epoch));
     for order in orders {
         if let Some(old) = order.copy
-            && old.volume_id == new.volume_id
-            && old.class == new.class
-            && old.pool == new.pool
+            && old.volume_id == copy.volume_id
+            && old.class == copy.class
+            && old.pool == copy.pool
+            && epochs.contains(&old.epoch)
         {
             discard_locked(node, &old, &order.trash_item).await?;
         }
     }
+    Ok(())
+}
+
+/// Retires whatever occupies the location of a new copy. The caller must hold the volume's lock.
+///
+/// Pending discard orders for that location are carried out first. Any data that remains
+/// goes to the trash, unless it is an unfinished copy.
+pub(super) async fn clear(node: &Node, new: &Volume) -> Result<(), VolumeError> {
+    carry_out_orders(node, new, ..).await?;
 
     // An empty marker means that the copy is unfinished. A marker that names a task belongs to a complete
     // copy, which may be the only one by now. Without a marker, the data is an ordinary volume.

@@ -108,6 +108,25 @@ async fn a_discard_order_spares_a_later_copy_and_keeps_a_superseded_one() {
 }
 
 #[tokio::test]
+async fn the_discard_of_an_aborted_copy_spares_an_older_one_that_is_meant_for_the_trash() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = node_with_disks(dir.path()).await;
+    let item = uuid::Uuid::now_v7().to_string();
+    // A failover has superseded this copy. Its order has not been carried out yet.
+    let file = create_in_epoch(&node, 1).await;
+    add_order(&node, "failover", copy_in_epoch(2), &item);
+
+    // A migration back to this node is aborted before it has begun its copy.
+    let aborted = DiscardCopy {
+        copy: Some(copy_in_epoch(4)),
+        trash_item: DESTROY.to_owned(),
+    };
+    copies::discard(&node, &aborted).await.unwrap();
+    assert!(!file.exists());
+    assert_eq!(trash_entries(dir.path()), [format!("{item}.{VOLUME}.superseded")]);
+}
+
+#[tokio::test]
 async fn a_copy_whose_removal_came_first_is_never_created() {
     // An aborted move of a root disk deletes the new volume. Any other move discards its copy.
     for is_root_disk in [true, false] {

@@ -10,7 +10,14 @@ mod guard_tests;
 mod move_volume;
 pub(crate) mod replica;
 mod replica_check;
+mod replica_freeze;
+pub(crate) mod replica_link;
+#[cfg(test)]
+#[path = "replica_migration_tests.rs"]
+mod replica_migration_guards;
+mod replica_queues;
 pub(crate) mod replica_scrub;
+pub(crate) mod replica_seed;
 pub(crate) mod replica_stream;
 mod replica_target;
 mod runner;
@@ -40,7 +47,8 @@ pub(crate) struct Storage {
     locked: watch::Sender<BTreeSet<String>>,
     /// The volume ID and epoch of the copies that were last ordered to be removed, newest first.
     removed_copies: Mutex<VecDeque<(String, u64)>>,
-    pub(crate) replica_scrubs: replica_scrub::ReplicaScrubs,
+    pub(crate) replica_scrubs: replica_queues::ReplicaQueues<replica_scrub::SliceRequest>,
+    pub(crate) replica_links: replica_queues::ReplicaQueues<replica_link::LinkRequest>,
 }
 
 /// Gives exclusive access, within this agent, to a volume's directories, a task or a VM's replication.

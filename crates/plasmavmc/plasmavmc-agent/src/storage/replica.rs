@@ -41,9 +41,11 @@ use crate::volumes::{DISK_FILE, OWNER_FILE, VolumeError, check_layers};
 
 const REPLICAS_DIR: &str = ".replicas";
 pub(crate) const RECORD_FILE: &str = "replica.json";
+/// Describes a replica that a migration has prepared; see `replica_seed`.
+pub(super) const SEED_FILE: &str = "seed.json";
 pub(super) const NEXT_LAYER_FILE: &str = "next.qcow2";
 /// An empty pool name selects the default pool.
-const DEFAULT_POOL: &str = "";
+pub(super) const DEFAULT_POOL: &str = "";
 
 /// What is known about the data of one disk of a replica.
 ///
@@ -127,13 +129,13 @@ impl Record {
 
 /// Access to the files of one VM's replica. The caller must hold the storage lock for the replica's id.
 pub(crate) struct Replica<'a> {
-    node: &'a Node,
+    pub(super) node: &'a Node,
     id: MachineId,
     /// The directory of the root disk and the record. A promotion makes it the VM's directory.
     pub(super) root_dir: PathBuf,
 }
 
-fn write_json(path: &Path, value: &impl Serialize) -> Result<(), VolumeError> {
+pub(super) fn write_json(path: &Path, value: &impl Serialize) -> Result<(), VolumeError> {
     serde_json::to_vec(value)
         .map_err(io::Error::from)
         .and_then(|bytes| durable::write(path, &bytes, 0o600))
@@ -389,7 +391,8 @@ impl<'a> Replica<'a> {
 
     /// Deletes the replica. The record is removed first, so a partly deleted replica is never taken for a
     /// complete one.
-    pub(super) async fn delete(&self) -> Result<(), VmError> {
+    pub(crate) async fn delete(&self) -> Result<(), VmError> {
+        remove(&self.root_dir.join(SEED_FILE))?;
         remove(&self.root_dir.join(RECORD_FILE))?;
         for directory in self.pool_directories().iter().chain([&self.root_dir]) {
             destroy(directory).await?;

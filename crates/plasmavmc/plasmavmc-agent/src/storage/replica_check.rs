@@ -8,9 +8,34 @@ use plasmavmc_hypervisor::kvm::layers::{self, LayeredDisk};
 use super::checksums::{Slice, SliceComparison};
 use super::replica::{DiskHealth, Record, Replica};
 use super::replica_scrub::SliceResult;
-use super::replica_stream::RunDisk;
+use super::replica_stream::{Message, RunDisk, Writer};
 use crate::error::VmError;
 use crate::integrity::ledger::ScrubPosition;
+
+/// Checks the whole replica, and tells `source` the progress. Fails if the replica is missing or damaged.
+///
+/// A replica without checksums passes, because its next run compares all data with the source.
+pub(super) async fn verify(
+    replica: &Replica<'_>,
+    record: Option<Record>,
+    source: Writer<'_>,
+) -> Result<Record, VmError> {
+    let mut record = record.ok_or_else(|| VmError::Spec("it has no complete replica".to_owned()))?;
+    let mut position = None;
+    while let SliceResult::Continue { disk: name, offset } =
+        check_next_slice(replica, &mut record, position).await?
+    {
+        let unchecked = record.run.disks.iter().skip_while(|disk| disk.name != name);
+        let unchecked_bytes: u64 = unchecked.map(|disk| disk.size_bytes).sum();
+        let left_bytes = unchecked_bytes.saturating_sub(offset);
+        Message::Verifying { left_bytes }.send(source, &[]).await?;
+        position = Some(ScrubPosition::Reading { name, offset });
+    }
+    match record.damage() {
+        Some(damage) => Err(VmError::Spec(format!("its replica is damaged: {damage}"))),
+        None => Ok(record),
+    }
+}
 
 /// Checks the slice at `position`, or the replica's first slice.
 pub(super) async fn check_next_slice(

@@ -1,11 +1,9 @@
-//! Passes the requests of the scrub job to the task of each replica, which alone may open its files.
+//! The requests of the scrub job to a replica's task.
 
-use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
+use super::replica_queues::ReplicaQueues;
 use crate::integrity::ledger::ScrubPosition;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -21,38 +19,21 @@ pub(crate) enum SliceResult {
 }
 
 #[derive(Debug)]
-pub(super) struct SliceRequest {
+pub(crate) struct SliceRequest {
     pub(super) position: Option<ScrubPosition>,
     /// Gets the result, and the time at which the reading began.
     pub(super) reply: oneshot::Sender<(SliceResult, Instant)>,
 }
 
-/// The request queue of each replica's task.
-#[derive(Debug, Default)]
-pub(crate) struct ReplicaScrubs(Mutex<BTreeMap<String, mpsc::Sender<SliceRequest>>>);
-
-impl ReplicaScrubs {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, mpsc::Sender<SliceRequest>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn register(&self, replica: &str) -> mpsc::Receiver<SliceRequest> {
-        let (sender, requests) = mpsc::channel(1);
-        let mut queues = self.lock();
-        queues.retain(|_, queue| !queue.is_closed());
-        queues.insert(replica.to_owned(), sender);
-        requests
-    }
-
+impl ReplicaQueues<SliceRequest> {
     /// Waits for a run in progress to end. Returns `None` if the replica has no task, or the check has failed.
     pub(crate) async fn check_slice(
         &self,
         replica: &str,
         position: Option<ScrubPosition>,
     ) -> Option<(SliceResult, Instant)> {
-        let queue = self.lock().get(replica)?.clone();
         let (reply, result) = oneshot::channel();
-        queue.send(SliceRequest { position, reply }).await.ok()?;
+        self.send(replica, SliceRequest { position, reply }).await?;
         result.await.ok()
     }
 }

@@ -11,6 +11,8 @@
 //!     <────────────────────────────────── Commit   once durable; or Failed, at any time
 //! ```
 //!
+//! Before the last run of a migration, the target checks its data, and sends `Verifying` messages meanwhile.
+//!
 //! A greeting with a [`ChecksumQuery`] starts no run. The target answers with `Checksums`, or with `LastRun` if it
 //! has none to trust. An agent of the previous release ignores the query, and so answers with `LastRun` too.
 
@@ -30,6 +32,9 @@ pub(crate) struct Greeting {
     pub(crate) task: String,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) checksums: Option<ChecksumQuery>,
+    /// Whether the target must first check all its data, because the replica is to become the VM's disks.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) verify: bool,
 }
 
 /// Asks for the checksums of one slice of a replicated disk.
@@ -93,6 +98,10 @@ pub(crate) enum Message {
     /// The target's last committed run, if any.
     #[serde(rename = "has")]
     LastRun(Option<Run>),
+    /// The target has checked another slice of its data.
+    Verifying {
+        left_bytes: u64,
+    },
     Run(Run),
     /// The digest of one non-zero chunk of the replica.
     Digest {

@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout};
 use super::Reporter;
 use super::checksums::{JOURNAL_FILE, Journal, Slice};
 use super::replica::{DiskHealth, NEXT_LAYER_FILE, Record, Replica};
-use super::replica_check::{check_next_slice, check_slice};
+use super::replica_check::{check_next_slice, check_slice, verify};
 use super::replica_scrub::SliceRequest;
 use super::replica_stream::{
     ChecksumQuery, Greeting, Message, Reader, Run, RunDisk, SyncMode, Writer, digest, unexpected_message,
@@ -53,6 +53,8 @@ pub(super) async fn serve(node: &Node, source: &str, reporter: &Reporter) -> Res
     let copy = CopyId::Replica(reporter.id().to_owned());
     let mut listener = Listener::open(node, source, reporter.id()).await?;
     let mut scrub_requests = node.storage.replica_scrubs.register(reporter.id());
+    let mut link_requests = node.storage.replica_links.register(reporter.id());
+    Box::pin(replica.adopt_seed()).await?;
     loop {
         // A failover begins with the same step, so a replica is of no use while that fails.
         let last = replica.recover().await.inspect_err(|error| {
@@ -82,10 +84,12 @@ pub(super) async fn serve(node: &Node, source: &str, reporter: &Reporter) -> Res
                 let (mut stream, greeting) = accepted?;
                 match greeting.checksums {
                     Some(query) => Box::pin(send_checksums(&replica, whole, &query, &mut stream)).await,
+                    None if greeting.verify => Box::pin(verify_and_receive(node, &replica, whole, &mut stream)).await?,
                     None => Box::pin(receive_and_reply(node, &replica, last, &mut stream)).await?,
                 }
             }
             Some(request) = scrub_requests.recv() => Box::pin(scrub(&replica, whole, request)).await,
+            Some(request) = link_requests.recv() => Box::pin(request.serve(&replica, whole)).await,
             () = structure_changed => {}
         }
     }
@@ -154,6 +158,23 @@ async fn trusted_checksums(
     let files = replica.disk(&disk.name, &disk.pool)?;
     let slice = Slice::read(files.dir(), query.offset).map_err(VolumeError::io("read", files.dir()))?;
     Ok(Some((record.run, slice)))
+}
+
+/// Receives the last run before a migration, unless the replica is missing or damaged.
+async fn verify_and_receive(
+    node: &Node,
+    replica: &Replica<'_>,
+    record: Option<Record>,
+    stream: &mut PeerStream,
+) -> Result<(), VmError> {
+    match verify(replica, record, stream).await {
+        Ok(record) => receive_and_reply(node, replica, Some(record), stream).await,
+        Err(error) => {
+            // The source handles a broken connection in the same way.
+            let _ = Message::Failed(chain(&error)).send(stream, &[]).await;
+            Ok(())
+        }
+    }
 }
 
 async fn receive_and_reply(

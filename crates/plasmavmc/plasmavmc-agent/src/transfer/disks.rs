@@ -5,13 +5,12 @@ use std::path::{Path, PathBuf};
 use plasmavmc_client::agent::transfer_item::Kind;
 use plasmavmc_client::agent::{TransferItem, VmSpec, Volume};
 use plasmavmc_hypervisor::DiskSpec;
-use plasmavmc_hypervisor::export::{Checkpoint, CheckpointOwner, DiskReader, SavedCheckpoints};
+use plasmavmc_hypervisor::export::{Checkpoint, CheckpointOwner, DiskEditor, DiskReader, SavedCheckpoints};
 use plasmavmc_hypervisor::kvm::{layers, volume_file};
 use plasmavmc_hypervisor::rbd::RbdImage;
 
-use super::TransferError;
-
-use crate::disks::prepare_volume;
+use super::{LeaseGrant, TransferError};
+use crate::disks::{prepare_volume, root_disk};
 use crate::error::VmError;
 use crate::node::Node;
 use crate::trash::{self, Disposal, GuestDisk};
@@ -120,13 +119,44 @@ impl Disk {
         }
     }
 
-    /// Opens the disk for reading. `root` describes a root disk, and is `None` for a volume. The base image
-    /// is taken from `root`, because a backing file name in a qcow2 header is never followed.
+    /// Claims the disk `item` of a stopped VM. For a root disk, also returns its description.
+    pub(super) async fn of_stopped_vm(
+        node: &Node,
+        grant: &LeaseGrant,
+        item: &TransferItem,
+    ) -> Result<(Self, Option<DiskSpec>), TransferError> {
+        let disk = Self::of_vm(node, item_volume(&grant.spec, item)?, grant.root.dir()).await?;
+        if disk.volume_id().is_some() {
+            return Ok((disk, None));
+        }
+        // Create the root disk if the VM has never run, and fetch its image if it was evicted from the cache.
+        let (spec, _) = Box::pin(root_disk(node, &grant.spec)).await?;
+        grant.root.create_root(&spec).await?;
+        Ok((disk, Some(spec)))
+    }
+
+    /// Opens the disk for reading. `root` describes a root disk, and is `None` for a volume.
     pub(super) async fn read(
         &self,
         node: &Node,
         root: Option<&DiskSpec>,
     ) -> Result<DiskReader, TransferError> {
+        let graph = self.block_graph(root).await?;
+        Ok(DiskReader::open(graph, &super::staging::imports_dir(node)?).await?)
+    }
+
+    /// Like [`Self::read`], for writing in place.
+    pub(super) async fn edit(
+        &self,
+        node: &Node,
+        root: Option<&DiskSpec>,
+    ) -> Result<DiskEditor, TransferError> {
+        let graph = self.block_graph(root).await?;
+        Ok(DiskEditor::open(&graph, &super::staging::imports_dir(node)?).await?)
+    }
+
+    /// The base image is taken from `root`, because a backing file name in a qcow2 header is never followed.
+    async fn block_graph(&self, root: Option<&DiskSpec>) -> Result<serde_json::Value, TransferError> {
         let base_image = match root {
             Some(root) => root.base().map(|path| (path, root.format)),
             None => None,
@@ -143,7 +173,7 @@ impl Disk {
                 volume_file::grow(Path::new(&format!("json:{graph}")), size_bytes).await?;
             }
         }
-        Ok(DiskReader::open(graph, &super::staging::imports_dir(node)?).await?)
+        Ok(graph)
     }
 
     /// Creates `checkpoint` on the disk that `reader` reads, and makes the reader incremental if the changes since

@@ -10,10 +10,9 @@ use plasmavmc_hypervisor::kvm::state_files;
 use tonic::Streaming;
 use uuid::Uuid;
 
-use super::disks::{Disk, item_volume};
+use super::disks::Disk;
 use super::encoder::Encoder;
 use super::{Frame, Lease, Sender, TransferError, wait_for_low_space};
-use crate::disks::root_disk;
 use crate::guest::Consistency;
 use crate::node::Node;
 
@@ -113,16 +112,7 @@ async fn export_vm(
             epoch: request.epoch,
         };
         for item in &grant.disks {
-            let disk = Disk::of_vm(node, item_volume(&grant.spec, item)?, grant.root.dir()).await?;
-            let mut root_spec = None;
-            let is_root_disk = disk.volume_id().is_none();
-            if is_root_disk {
-                // Create the root disk if the VM has never run, and fetch its image if it was evicted from
-                // the cache.
-                let (spec, _) = Box::pin(root_disk(node, &grant.spec)).await?;
-                grant.root.create_root(&spec).await?;
-                root_spec = Some(spec);
-            }
+            let (disk, root_spec) = Disk::of_stopped_vm(node, grant, item).await?;
             let mut reader = disk.read(node, root_spec.as_ref()).await?;
             if let Some(checkpoint) = &checkpoint {
                 Box::pin(disk.track_changes(node, &mut reader, &owner, checkpoint)).await?;

@@ -66,6 +66,16 @@ impl Lease {
         if assignment.migrate_in.is_some() || assignment.migrate_out.is_some() {
             return Err(TransferError::Busy("the VM is being migrated"));
         }
+        Self::request(commands, request, importing).await
+    }
+
+    /// Asks once for a lease, on a channel that the VM's task reads.
+    pub(super) async fn request(
+        commands: mpsc::Sender<Command>,
+        request: &TransferRequest,
+        importing: bool,
+    ) -> Result<Self, TransferError> {
+        let id = MachineId::try_from(request.vm_id.clone())?;
         let request = Box::new(request.clone());
         let grant = send_command(&commands, |done| LeaseCommand::Acquire {
             request,
@@ -73,7 +83,7 @@ impl Lease {
             done,
         });
         Ok(Self {
-            id: id.clone(),
+            id,
             grant: grant.await?,
             commands,
         })
@@ -93,10 +103,10 @@ impl Lease {
     }
 
     /// Runs `work` until it finishes or the lease is revoked.
-    pub(super) async fn run(
+    pub(super) async fn run<T>(
         &self,
-        work: impl Future<Output = Result<(), TransferError>>,
-    ) -> Result<(), TransferError> {
+        work: impl Future<Output = Result<T, TransferError>>,
+    ) -> Result<T, TransferError> {
         let outcome = self.grant.cancelled.run_until_cancelled(work).await;
         outcome.unwrap_or(Err(TransferError::Cancelled))
     }

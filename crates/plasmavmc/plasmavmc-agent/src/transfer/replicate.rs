@@ -6,8 +6,10 @@
 //! plane's desired state of the VM, and its *generation* counts changes.
 
 pub(super) mod compare;
+pub(super) mod last_run;
 
 use std::os::unix::fs::MetadataExt;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use hearth_service::tasks::chain;
@@ -16,13 +18,14 @@ use plasmavmc_client::agent::transfer_item::Kind;
 use plasmavmc_client::agent::{Assignment, ReplicationPlan, StorageReport, TransferItem, TransferRequest};
 use plasmavmc_client::trash::ROOT_FILE;
 use plasmavmc_hypervisor::DiskSpec;
-use plasmavmc_hypervisor::export::{Checkpoint, DiskReader, Extent};
+use plasmavmc_hypervisor::export::{Checkpoint, CheckpointOwner, DiskReader, Extent};
 use plasmavmc_hypervisor::kvm::state_files;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::disks::Disk;
 use super::{Lease, TransferError, item_volume, volumes_of, wait_for_low_space};
+use crate::copy::bandwidth::{Bandwidth, Limited};
 use crate::copy::peer::PeerStream;
 use crate::copy::{self, HANDSHAKE_TIMEOUT};
 use crate::error::{MigrationError, VmError};
@@ -44,6 +47,8 @@ const FAILURE_REPORT_THRESHOLD: u32 = 3;
 const MAX_CANCELLED_TIME: Duration = Duration::from_secs(600);
 /// Limits how many initial full copies an agent sends at once. Incremental runs need no permit.
 static INITIAL_COPY_PERMITS: Semaphore = Semaphore::const_new(2);
+
+type RunStream = Limited<PeerStream>;
 
 /// The disks to replicate and their destination. Any change to the job starts a run immediately.
 #[derive(PartialEq)]
@@ -95,6 +100,13 @@ impl Job {
         Some(Self { plan, disks })
     }
 
+    /// Returns `None` also during a migration to the replica's node, which performs the last run itself.
+    fn scheduled(assignment: &Assignment) -> Option<Self> {
+        let migration = assignment.migrate_out.as_ref();
+        let uses_replica = migration.is_some_and(|out| !out.reversed_replica.is_empty());
+        Self::from_assignment(assignment).filter(|_| !uses_replica)
+    }
+
     /// Lists the job's disks for a lease request.
     fn transfer_items(&self) -> Vec<TransferItem> {
         let item = |kind| TransferItem {
@@ -129,7 +141,7 @@ pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignme
     let mut runner = Runner::default();
     loop {
         let assignment = desired.borrow_and_update().clone();
-        let job = Job::from_assignment(&assignment);
+        let job = Job::scheduled(&assignment);
 
         // Dropping the reporter withdraws the report of a plan that was removed or replaced.
         let plan_id = job.as_ref().map(|job| job.plan.id.as_str());
@@ -148,7 +160,7 @@ pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignme
         };
 
         // A changed job starts the next run at once.
-        let has_other_job = |assignment: &Assignment| Job::from_assignment(assignment) != job;
+        let has_other_job = |assignment: &Assignment| Job::scheduled(assignment) != job;
         tokio::select! {
             () = sleep(delay) => {}
             changed = desired.wait_for(has_other_job) => match changed {
@@ -216,10 +228,12 @@ async fn run(node: &Node, assignment: &Assignment, job: &Job, may_yield: bool) -
     let greeting = Greeting {
         task: plan.id.clone(),
         checksums: None,
+        verify: false,
     };
     // A scrub compares the disks with the replica only between runs.
     let _no_comparison = node.storage.lock(&assignment.vm_id).await;
-    let mut stream = copy::dial(node, &plan.node, &plan.address, &greeting).await?;
+    let unlimited = Bandwidth::new(0);
+    let mut stream = unlimited.limit(copy::dial(node, &plan.node, &plan.address, &greeting).await?);
     let (Message::LastRun(last_run), _) = Message::receive(&mut stream).await? else {
         return Err(unexpected_message().into());
     };
@@ -251,42 +265,24 @@ async fn run(node: &Node, assignment: &Assignment, job: &Job, may_yield: bool) -
         return Err(TransferError::Cancelled);
     }
 
-    // Send the run, and wait for the target to commit it.
     let sender = RunSender {
         node,
-        lease: &lease,
+        lease,
         job,
         last_run,
+        left_bytes: &AtomicU64::new(0),
     };
-    let send_result = lease.run(Box::pin(sender.send(assignment, &mut stream))).await;
-    drop(lease);
-    // If the target broke off the run, it may have sent the reason. Prefer that to the generic disconnect
-    // error.
-    let is_disconnected = matches!(
-        send_result,
-        Err(TransferError::Vm(VmError::Migration(
-            MigrationError::Disconnected
-        )))
-    );
-    if is_disconnected {
-        let last_message = timeout(HANDSHAKE_TIMEOUT, Message::receive(&mut stream)).await;
-        if let Ok(Err(reason)) = last_message {
-            return Err(reason.into());
-        }
-    }
-    send_result?;
-    match Message::receive(&mut stream).await?.0 {
-        Message::Commit => Ok(()),
-        _ => Err(unexpected_message().into()),
-    }
+    sender.send_and_commit(assignment, &mut stream).await.map(drop)
 }
 
 /// Sends the contents of one run while the lease is held.
 struct RunSender<'a> {
     node: &'a Node,
-    lease: &'a Lease,
+    lease: Lease,
     job: &'a Job,
     last_run: Option<Run>,
+    /// Shows how much of the current disk is still to be read.
+    left_bytes: &'a AtomicU64,
 }
 
 /// The VM's local disks, opened for reading at one point in time.
@@ -300,9 +296,13 @@ struct Export {
 
 /// Returns a checkpoint with a new name, for an export of the changes `since` an earlier one.
 fn new_checkpoint(since: Option<String>) -> Checkpoint {
+    replica_checkpoint(uuid::Uuid::now_v7().to_string(), since)
+}
+
+fn replica_checkpoint(name: String, since: Option<String>) -> Checkpoint {
     Checkpoint {
         series: "replica".to_owned(),
-        name: uuid::Uuid::now_v7().to_string(),
+        name,
         since,
         granularity_bytes: GRANULARITY_BYTES,
     }
@@ -312,7 +312,7 @@ fn new_checkpoint(since: Option<String>) -> Checkpoint {
 struct StoppedDisks {
     disks: Vec<Disk>,
     root_disk_spec: Option<DiskSpec>,
-    /// A stopped VM has no dirty bitmaps. This digest of the files' metadata shows whether any was written.
+    /// This digest of the files' metadata shows whether any was written. It is the name of the run's checkpoint.
     fingerprint: String,
 }
 
@@ -363,6 +363,35 @@ impl StoppedDisks {
 }
 
 impl RunSender<'_> {
+    /// Sends the run, releases the lease and waits for the target to commit. Returns the run's checkpoint.
+    async fn send_and_commit(
+        self,
+        assignment: &Assignment,
+        stream: &mut RunStream,
+    ) -> Result<String, TransferError> {
+        let send_result = self.lease.run(Box::pin(self.send(assignment, stream))).await;
+        drop(self);
+        // If the target broke off the run, it may have sent the reason. Prefer that to the generic disconnect
+        // error.
+        let is_disconnected = matches!(
+            send_result,
+            Err(TransferError::Vm(VmError::Migration(
+                MigrationError::Disconnected
+            )))
+        );
+        if is_disconnected {
+            let last_message = timeout(HANDSHAKE_TIMEOUT, Message::receive(stream)).await;
+            if let Ok(Err(reason)) = last_message {
+                return Err(reason.into());
+            }
+        }
+        let checkpoint = send_result?;
+        match Message::receive(stream).await?.0 {
+            Message::Commit => Ok(checkpoint),
+            _ => Err(unexpected_message().into()),
+        }
+    }
+
     /// Returns the checkpoint of the replica's last run, if that run includes all of the job's disks.
     fn base_checkpoint(&self) -> Option<String> {
         let last = self.last_run.as_ref()?;
@@ -395,14 +424,22 @@ impl RunSender<'_> {
         })
     }
 
-    /// Exports a stopped VM, unless nothing has changed since the last run.
-    async fn export_stopped(&self) -> Result<Export, TransferError> {
-        let stopped = StoppedDisks::claim(self.node, self.lease).await?;
+    /// Exports a stopped VM, unless nothing has changed since the last run. Its saved checkpoints provide the changes.
+    async fn export_stopped(&self, epoch: u64) -> Result<Export, TransferError> {
+        let stopped = StoppedDisks::claim(self.node, &self.lease).await?;
         let mut readers = Vec::new();
-        let has_changed = self.base_checkpoint().as_ref() != Some(&stopped.fingerprint);
+        let base = self.base_checkpoint();
+        let has_changed = base.as_ref() != Some(&stopped.fingerprint);
         if has_changed {
-            for index in 0..stopped.disks.len() {
-                readers.push(stopped.read(self.node, index).await?);
+            let checkpoint = replica_checkpoint(stopped.fingerprint.clone(), base);
+            let owner = CheckpointOwner {
+                vm: self.lease.id.clone(),
+                epoch,
+            };
+            for (index, disk) in stopped.disks.iter().enumerate() {
+                let mut reader = stopped.read(self.node, index).await?;
+                Box::pin(disk.track_changes(self.node, &mut reader, &owner, &checkpoint)).await?;
+                readers.push(reader);
             }
         }
         Ok(Export {
@@ -437,15 +474,15 @@ impl RunSender<'_> {
         Ok(disks)
     }
 
-    /// Exports the disks, and sends the whole run up to its `Commit` message.
-    async fn send(self, assignment: &Assignment, stream: &mut PeerStream) -> Result<(), TransferError> {
+    /// Exports the disks, and sends the whole run up to its `Commit` message. Returns its checkpoint.
+    async fn send(&self, assignment: &Assignment, stream: &mut RunStream) -> Result<String, TransferError> {
         let grant = &self.lease.grant;
         let taken_at_ms = i64::try_from(hearth_service::clock::now_s() * 1000).unwrap_or(0);
         let is_live = grant.running && !grant.disks.is_empty();
         let mut export = if is_live {
             self.export_running().await?
         } else {
-            self.export_stopped().await?
+            self.export_stopped(assignment.epoch).await?
         };
 
         let state = state_files::read(grant.root.dir())?;
@@ -470,7 +507,7 @@ impl RunSender<'_> {
         Message::Run(run).send(stream, &[]).await?;
         for (reader, disk) in std::mem::take(&mut export.readers).into_iter().zip(&disks) {
             tokio::select! {
-                sent = send_disk(reader, disk.mode, stream) => sent?,
+                sent = send_disk(reader, disk.mode, stream, self.left_bytes) => sent?,
                 // A live export saves old data before the guest overwrites it. Without free space for that,
                 // the guest's writes would fail.
                 error = wait_for_low_space(self.node, grant.scratch_dirs.clone()), if is_live => return Err(error),
@@ -485,7 +522,8 @@ impl RunSender<'_> {
             };
             header.send(stream, &bytes).await?;
         }
-        Ok(Message::Commit.send(stream, &[]).await?)
+        Message::Commit.send(stream, &[]).await?;
+        Ok(export.checkpoint)
     }
 }
 
@@ -504,7 +542,7 @@ fn sync_mode(reader: &DiskReader, replicated: Option<&RunDisk>) -> SyncMode {
 }
 
 /// Receives the offset, length and digest of the replica's next non-zero chunk, or `None` after the last one.
-async fn next_digest(stream: &mut PeerStream) -> Result<Option<ChunkDigest>, MigrationError> {
+async fn next_digest(stream: &mut RunStream) -> Result<Option<ChunkDigest>, MigrationError> {
     loop {
         match Message::receive(stream).await?.0 {
             Message::Digest {
@@ -530,7 +568,12 @@ async fn next_digest(stream: &mut PeerStream) -> Result<Option<ChunkDigest>, Mig
 ///
 /// In `Compared` mode, the target meanwhile sends the digests of the replica's non-zero chunks, in offset
 /// order. A chunk with a matching digest is skipped, and a chunk that is now zero is cleared.
-async fn send_disk(mut reader: DiskReader, mode: SyncMode, stream: &mut PeerStream) -> Result<(), VmError> {
+async fn send_disk(
+    mut reader: DiskReader,
+    mode: SyncMode,
+    stream: &mut RunStream,
+    left_bytes: &AtomicU64,
+) -> Result<(), VmError> {
     // The replica's first chunk that has not been compared yet. It is always `None` in the other modes.
     let mut replica_chunk = if mode == SyncMode::Compared {
         next_digest(stream).await?
@@ -538,6 +581,7 @@ async fn send_disk(mut reader: DiskReader, mode: SyncMode, stream: &mut PeerStre
         None
     };
     while let Some((offset, extent)) = reader.next().await? {
+        left_bytes.store(reader.size_bytes().saturating_sub(offset), Ordering::Relaxed);
         match extent {
             Extent::Data(data) => {
                 let old_chunk = replica_chunk.as_ref().filter(|chunk| chunk.offset == offset);

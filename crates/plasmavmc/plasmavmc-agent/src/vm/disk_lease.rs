@@ -256,7 +256,7 @@ impl VmTask {
     }
 
     /// Prepares the requested disks and records their new holder. No other lease may be active.
-    async fn start_disk_lease(
+    pub(super) async fn start_disk_lease(
         &mut self,
         assignment: Assignment,
         request: &TransferRequest,

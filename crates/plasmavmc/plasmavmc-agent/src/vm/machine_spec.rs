@@ -53,19 +53,24 @@ pub(super) fn machine_spec(
 }
 
 fn hotplug_limits(spec: &VmSpec, accelerator: AcceleratorKind) -> HotplugLimits {
-    // Only QEMU's q35 machine supports hotplug. That hypervisor is called `kvm`, and is the default.
+    // Only QEMU's q35 and i440fx machines support hotplug. That hypervisor is called `kvm`, and is the default.
     let is_qemu = matches!(spec.hypervisor.as_str(), "" | "kvm");
     if !is_qemu {
         return HotplugLimits::default();
     }
     let settings = spec.settings().unwrap_or_default();
-    let max_memory_mib = settings.max_memory_bytes.map(|bytes| bytes >> 20);
+    // Huge pages and host CPUs are claimed at the start, so such a guest cannot grow.
+    let fixed_memory_bytes = settings.huge_pages.map(|_| spec.memory_bytes);
+    let fixed_vcpus = settings.pinned_cpus.then_some(spec.vcpus);
+    let max_memory_mib = fixed_memory_bytes
+        .or(settings.max_memory_bytes)
+        .map(|bytes| bytes >> 20);
     // Reserving slots for more vCPUs slows an emulated guest down, so under TCG that is done only on request.
     let default_max_vcpus = (accelerator == AcceleratorKind::Tcg).then_some(spec.vcpus);
     HotplugLimits::new(
         spec.vcpus,
         spec.memory_bytes >> 20,
-        settings.max_vcpus.or(default_max_vcpus),
+        fixed_vcpus.or(settings.max_vcpus).or(default_max_vcpus),
         max_memory_mib,
     )
 }

@@ -22,15 +22,17 @@
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, MigrateIn, MigrateOut, Observed, Passage, Power, VmState};
+use plasmavmc_client::trash::ROOT_FILE;
 use plasmavmc_hypervisor::space::Reserve;
 use plasmavmc_hypervisor::{DiskId, DiskSpec, Hypervisor, MachineId, Medium, RunState};
 use tokio::sync::watch;
 
 use super::migration_receiver::{MigrationReceiver, ReceivedGuest};
+use super::migration_replica::ReplicaUse;
 use super::transfer::{self, Handshake, LocalDisks};
 use super::{Next, VmTask};
-use crate::command::StopOutcome;
-use crate::command::next_interruption;
+use crate::command::{Command, StopOutcome, next_interruption};
+use crate::copy::bandwidth::Bandwidth;
 use crate::copy::files::Manifest;
 use crate::copy::listener::Listener;
 use crate::error::{MigrationError, VmError};
@@ -77,7 +79,7 @@ pub(super) async fn wait_for_cancellation(
 }
 
 /// Returns whether the assignment requests the outgoing migration with this epoch.
-fn is_migrating_out(assignment: &Assignment, epoch: u64) -> bool {
+pub(super) fn is_migrating_out(assignment: &Assignment, epoch: u64) -> bool {
     let Some(out) = &assignment.migrate_out else {
         return false;
     };
@@ -142,6 +144,7 @@ impl VmTask {
                 copied_volumes: self.progress.copied_volumes.unwrap_or(0),
                 stood_ms: stats.paused_ms,
                 sent_bytes: stats.sent_bytes,
+                disk_bytes: stats.disk_bytes,
                 ..Passage::default()
             });
         }
@@ -262,20 +265,10 @@ impl VmTask {
         let is_paused = false;
         let base_observation =
             self.build_observation(assignment, source_state(out.offline), is_paused, String::new());
-        let (disks, volume_manifests) = match Box::pin(self.local_disks(assignment, &out, hypervisor)).await {
-            Ok(result) => result,
-            Err(error) => {
-                self.failed_migration = Some((out.epoch, chain(&error)));
-                return Ok(Next::Again);
-            }
-        };
-
-        let mut machine = self.machine.take();
         tracing::info!(vm = %self.id, epoch = out.epoch, to = out.node, "outgoing migration started");
         let node = self.node.clone();
         let id = self.id.clone();
         let port = self.port();
-        let handshake = self.build_handshake(out.epoch, volume_manifests, guest_off);
         let report_progress = |sent_bytes, left_bytes| {
             let mut observation = base_observation.clone();
             observation.passage = Some(Passage {
@@ -287,13 +280,35 @@ impl VmTask {
             node.observations.put(&id, observation);
         };
 
+        let bandwidth = Bandwidth::new(out.max_bytes_per_second);
+        let preparation =
+            self.prepare_replica_use(assignment, &out, hypervisor, &bandwidth, &report_progress);
+        let replica_use = match Box::pin(preparation).await {
+            Ok(replica_use) => replica_use,
+            Err(interruption) => {
+                let reason = MigrationError::Cancelled.to_string();
+                return Ok(self.keep_guest(&out, reason, interruption.command).await);
+            }
+        };
+        let listing = self.local_disks(assignment, &out, hypervisor, &replica_use);
+        let (disks, volume_manifests) = match Box::pin(listing).await {
+            Ok(result) => result,
+            Err(error) => return Ok(self.keep_guest(&out, chain(&error), None).await),
+        };
+
+        let mut machine = self.machine.take();
+        let handshake = self.build_handshake(out.epoch, volume_manifests, guest_off);
+        let replicated_bytes = bandwidth.disk_bytes();
+        let report_progress =
+            |sent_bytes, left_bytes| report_progress(replicated_bytes + sent_bytes, left_bytes);
+
         // Send the VM until the transfer completes or is interrupted.
         let tasks = node.tasks.clone();
         let is_still_assigned = |assignment: &Assignment| is_migrating_out(assignment, out.epoch);
         let mut interrupting_command = None;
         let send_result = tokio::select! {
             send_result = transfer::send(
-                &node, machine.as_deref_mut(), &disks, &out, handshake, report_progress,
+                &node, machine.as_deref_mut(), &disks, &out, handshake, &bandwidth, report_progress,
             ) => send_result,
             () = wait_for_cancellation(&mut self.desired, is_still_assigned, &node, &port) => {
                 Err(MigrationError::Cancelled)
@@ -309,28 +324,42 @@ impl VmTask {
         let handover_result = match send_result {
             Ok(stats) => {
                 self.node.fail_points.reach("agent.migrate.sent").await;
+                let stats = TransferStats {
+                    disk_bytes: bandwidth.disk_bytes(),
+                    ..stats
+                };
                 self.journal_handover(out.epoch, stats, &disks)
                     .map_err(|error| chain(&error))
             }
             Err(error) => Err(chain(&error)),
         };
-        match handover_result {
-            Ok(()) => self.node.fail_points.reach("agent.migrate.handed").await,
-            Err(reason) => {
-                tracing::warn!(vm = %self.id, epoch = out.epoch, why = reason, "outgoing migration failed; the guest stays on this node");
-                self.failed_migration = Some((out.epoch, reason));
-                if let Some(machine) = &mut machine
-                    && let Err(error) = machine.cancel_migration().await
-                {
-                    tracing::warn!(vm = %self.id, error = %chain(&error), "cannot clean up after a failed migration");
-                }
-            }
-        }
         self.machine = machine;
+        let Err(reason) = handover_result else {
+            self.node.fail_points.reach("agent.migrate.handed").await;
+            return Ok(Next::Again);
+        };
+        if let Some(machine) = &mut self.machine
+            && let Err(error) = machine.cancel_migration().await
+        {
+            tracing::warn!(vm = %self.id, error = %chain(&error), "cannot clean up after a failed migration");
+        }
+        Ok(self.keep_guest(&out, reason, interrupting_command).await)
+    }
+
+    /// Records that an outgoing migration has failed, and then handles the command that has interrupted it.
+    async fn keep_guest(
+        &mut self,
+        out: &MigrateOut,
+        reason: String,
+        interrupting_command: Option<Command>,
+    ) -> Next {
+        tracing::warn!(vm = %self.id, epoch = out.epoch, why = reason, "outgoing migration failed; the guest stays on this node");
+        self.failed_migration = Some((out.epoch, reason));
+        Box::pin(self.delete_seed(out)).await;
         if let Some(command) = interrupting_command {
             self.handle_command(command).await;
         }
-        Ok(Next::Again)
+        Next::Again
     }
 
     /// Describes the VM to the target.
@@ -370,12 +399,14 @@ impl VmTask {
         assignment: &Assignment,
         out: &MigrateOut,
         hypervisor: &dyn Hypervisor,
+        replica_use: &ReplicaUse,
     ) -> Result<(LocalDisks, Vec<(DiskId, Manifest)>), VmError> {
         let spec = assignment.spec.clone().unwrap_or_default();
         let mut disks = LocalDisks {
             root: hypervisor.root_disk(&self.id),
             has_root_disk: spec.boot_volume.is_none(),
             volumes: Vec::new(),
+            root_checkpoint: replica_use.checkpoint_of(ROOT_FILE).map(str::to_owned),
         };
         let mut manifests = Vec::new();
         for copy in &out.volumes {
@@ -384,11 +415,13 @@ impl VmTask {
                 .ok_or(MigrationError::Cancelled)?;
             let is_open = self.prepare_to_copy(volume).await?;
             let disk = self.node.volumes.disk(volume)?;
-            manifests.push((
-                disk.id.clone(),
-                Manifest::for_volume(&copies::layered(&disk), is_open)?,
-            ));
-            disks.volumes.push(copies::layered(&disk));
+            let files = copies::layered(&disk);
+            let manifest = match replica_use.checkpoint_of(&volume.volume_id) {
+                Some(checkpoint) => Manifest::for_replicated_disk(&files, checkpoint, is_open),
+                None => Manifest::for_volume(&files, is_open)?,
+            };
+            manifests.push((disk.id, manifest));
+            disks.volumes.push(files);
         }
         Ok((disks, manifests))
     }

@@ -6,16 +6,22 @@
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, MigrateIn};
-use plasmavmc_hypervisor::{DiskSpec, Hypervisor, ImageFormat, Machine, MachineId, MachineSpec};
+use plasmavmc_client::trash::ROOT_FILE;
+use plasmavmc_hypervisor::kvm::layers::LayeredDisk;
+use plasmavmc_hypervisor::{
+    DiskSpec, Hypervisor, ImageFormat, Machine, MachineId, MachineSpec, SecondaryNic,
+};
 
 use super::machine_spec::{MachineDisks, machine_spec};
 use super::transfer::{self, Handshake, SourceConnection};
+use crate::copy::files::Manifest;
 use crate::copy::listener::Listener;
-use crate::error::VmError;
+use crate::error::{MigrationError, VmError};
 use crate::journal::LiveConfig;
 use crate::net::{Attachment, Port};
 use crate::node::Node;
 use crate::storage::copies;
+use crate::storage::replica_link::WantedDisk;
 
 /// The receiving side of a migration.
 pub(super) struct MigrationReceiver<'a> {
@@ -90,6 +96,8 @@ impl MigrationReceiver<'_> {
             source
                 .receive_files(files, &root, self.root_disk.as_ref())
                 .await?;
+            let default_pool = "";
+            self.link_replica(files, ROOT_FILE, default_pool, &root).await?;
         }
 
         // Receive the files of the local volumes.
@@ -104,8 +112,9 @@ impl MigrationReceiver<'_> {
         let mut claims = Vec::new();
         for ((_, files), copy) in handshake.volumes.iter().zip(&migrate_in.volumes) {
             let target = copies::begin(self.node, copy).await?;
-            source
-                .receive_files(files, &copies::layered(&target.disk), None)
+            let disk = copies::layered(&target.disk);
+            source.receive_files(files, &disk, None).await?;
+            self.link_replica(files, &copy.volume_id, &copy.pool, &disk)
                 .await?;
             claims.push(target);
         }
@@ -120,8 +129,7 @@ impl MigrationReceiver<'_> {
         }
         let is_guest_running = false;
         let (attachment, nics) = self.node.network.attach_all(&ports, is_guest_running).await?;
-        let mut spec = self.receiving_spec(attachment, handshake.running.as_ref())?;
-        spec.hardware.nics = nics;
+        let spec = self.receiving_spec(attachment, nics, handshake.running.as_ref())?;
         let (mut machine, mut stream) = self.hypervisor.receive_migration(&spec, migration_spec).await?;
         self.node.fail_points.reach("agent.migrate.waiting").await;
 
@@ -153,11 +161,39 @@ impl MigrationReceiver<'_> {
         Ok(Some(machine))
     }
 
+    /// Builds `disk` on the layers of this node's replica, if the manifest says so.
+    async fn link_replica(
+        &self,
+        manifest: &Manifest,
+        name: &str,
+        pool: &str,
+        disk: &LayeredDisk,
+    ) -> Result<(), VmError> {
+        let Some(checkpoint) = manifest.replica_checkpoint() else {
+            return Ok(());
+        };
+        let plan = self
+            .assignment
+            .disks
+            .as_ref()
+            .and_then(|disks| disks.replication.as_ref());
+        let replica_id = &plan.ok_or(MigrationError::ReplicaChanged)?.id;
+        let wanted = WantedDisk {
+            checkpoint: checkpoint.to_owned(),
+            name: name.to_owned(),
+            pool: pool.to_owned(),
+        };
+        Box::pin(self.node.storage.replica_links.link(replica_id, wanted, disk)).await?;
+        self.node.fail_points.reach("agent.migrate.linked").await;
+        Ok(())
+    }
+
     /// Builds the specification of the receiving machine. Its volumes are not claimed, because the source
     /// still holds them.
     fn receiving_spec(
         &self,
         attachment: Attachment,
+        nics: Vec<SecondaryNic>,
         running: Option<&LiveConfig>,
     ) -> Result<MachineSpec, VmError> {
         let spec = self.assignment.spec.clone();
@@ -191,7 +227,7 @@ impl MigrationReceiver<'_> {
             boot_volume,
             volumes,
         };
-        let hardware = crate::hardware::from_spec(&spec, &self.media)?;
+        let hardware = crate::hardware::from_spec(&spec, &self.media, nics)?;
         let accelerator = self.hypervisor.accelerator().kind;
         Ok(MachineSpec {
             hardware,

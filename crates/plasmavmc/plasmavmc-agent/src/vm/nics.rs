@@ -4,12 +4,15 @@
 
 use std::time::Duration;
 
-use plasmavmc_client::agent::Assignment;
-use plasmavmc_hypervisor::NicId;
+use plasmavmc_client::agent::{Assignment, VmSpec};
+use plasmavmc_client::settings::VmSettings;
+use plasmavmc_hypervisor::{NicId, SecondaryNic};
 use tokio::time::Instant;
 
 use super::VmTask;
 use crate::error::VmError;
+use crate::hardware;
+use crate::journal::LiveConfig;
 use crate::net::{Guest, Port, port_id};
 
 /// How long a step waits for the guest to release a NIC. After that, the task reports an error and repeats
@@ -43,6 +46,7 @@ impl VmTask {
         &mut self,
         assignment: &Assignment,
         wait_for_unplug: bool,
+        running: &mut LiveConfig,
     ) -> Result<(), VmError> {
         let ports = self.ports(assignment)?;
         let primary_port = self.port();
@@ -59,7 +63,7 @@ impl VmTask {
             network.detach_nic(&primary_port, id.index).await?;
             unplug_result?;
         }
-        let secondary_nics = network.update_all(&primary_port, &ports).await?;
+        let mut new_nics = network.update_all(&primary_port, &ports).await?;
 
         // The guest releases a NIC in its own time.
         let timeout = if wait_for_unplug {
@@ -74,8 +78,16 @@ impl VmTask {
         }
 
         // A NIC cannot be plugged while a stale one still occupies its index.
-        for nic in &secondary_nics {
-            if !present.iter().any(|id| id.index == nic.id.index) {
+        new_nics.retain(|nic| !present.iter().any(|id| id.index == nic.id.index));
+        if let Some(spec) = &assignment.spec {
+            record_devices(spec, &present, &mut new_nics, running)?;
+        }
+        if !new_nics.is_empty() {
+            // The target of a migration builds the cards from this record, so it must be durable first.
+            self.save_running(running.clone())?;
+        }
+        for nic in &new_nics {
+            if let Some(machine) = self.machine.as_mut() {
                 machine.plug_nic(nic).await?;
                 tracing::info!(vm = %self.id, index = nic.id.index, "plugged a NIC");
             }
@@ -85,4 +97,32 @@ impl VmTask {
             Some(id) => Err(VmError::NicNotReleased(id.index)),
         }
     }
+}
+
+/// Gives `new_nics` those of their options that hot-plug can apply, and records them in the settings of the
+/// running guest. The other options stay pending. `present` are the secondary NICs that the guest has.
+fn record_devices(
+    spec: &VmSpec,
+    present: &[NicId],
+    new_nics: &mut [SecondaryNic],
+    running: &mut LiveConfig,
+) -> Result<(), VmError> {
+    let invalid = |error: serde_json::Error| VmError::Spec(error.to_string());
+    let desired = spec.settings().map_err(invalid)?;
+    let mut settings = VmSettings::from_wire(&running.settings_json).map_err(invalid)?;
+    let is_present = |index: u8| index == 0 || present.iter().any(|id| id.index == index);
+    settings.nic_devices.retain(|device| is_present(device.index));
+    // A rescue image runs on default hardware.
+    for nic in new_nics.iter_mut().filter(|_| spec.rescue.is_none()) {
+        let mut device = desired.nic_device(nic.id.index);
+        device.boot_index = None;
+        // A running q35 cannot get another bus. An address for a pending chipset means nothing to this guest.
+        if !settings.is_i440fx() || !desired.is_i440fx() {
+            device.pci_address = None;
+        }
+        settings.set_nic_device(device);
+        nic.device = hardware::nic_device(&settings, nic.id.index)?;
+    }
+    running.settings_json = settings.to_wire();
+    Ok(())
 }

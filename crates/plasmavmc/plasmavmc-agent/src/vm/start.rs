@@ -2,7 +2,7 @@
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, VmState, Volume};
-use plasmavmc_hypervisor::{Hardware, Hypervisor, HypervisorError, MachineSpec};
+use plasmavmc_hypervisor::{Hypervisor, HypervisorError, MachineSpec};
 use tokio::time::Instant;
 
 use super::machine_spec::{MachineDisks, machine_spec};
@@ -80,7 +80,19 @@ impl VmTask {
         // Claim the volumes and set up the network.
         let volumes = self.prepare_volumes(&spec.volumes).await?;
         let is_guest_running = false;
-        let (attachment, nics) = self.node.network.attach_all(&ports, is_guest_running).await?;
+        // Both steps mostly wait for other programs, so a new root disk is created meanwhile.
+        let root_files = hypervisor.root_disk(&self.id).filter(|_| boot_volume.is_none());
+        let create_root_disk = async {
+            if let Some(files) = &root_files {
+                // The hypervisor tries again, and reports a failure.
+                let _ = files.create_root(&root).await;
+            }
+        };
+        let (attached, ()) = tokio::join!(
+            self.node.network.attach_all(&ports, is_guest_running),
+            create_root_disk
+        );
+        let (attachment, nics) = attached?;
         if let (Some(container), Some(port)) = (&mut microvm.container, ports.first()) {
             container.config.network = Some(self.node.network.static_config(&port.guest).await?);
         }
@@ -93,10 +105,7 @@ impl VmTask {
             boot_volume: boot_volume.as_ref().map(|ready| ready.disk.clone()),
             volumes: volumes.iter().map(|ready| ready.disk.clone()).collect(),
         };
-        let hardware = Hardware {
-            nics,
-            ..hardware::from_spec(spec, &media)?
-        };
+        let hardware = hardware::from_spec(spec, &media, nics)?;
         let accelerator = hypervisor.accelerator().kind;
         let machine_spec = MachineSpec {
             rescue,

@@ -110,6 +110,8 @@ pub(crate) struct LocalDisks {
     pub(crate) has_root_disk: bool,
     /// The local volumes, in the same order as in the handshake.
     pub(crate) volumes: Vec<LayeredDisk>,
+    /// Set if the target takes the root disk from its replica, whose last run has this checkpoint.
+    pub(crate) root_checkpoint: Option<String>,
 }
 
 /// The target's reply to each step, with the features that it supports.
@@ -172,21 +174,22 @@ pub(crate) async fn send(
     disks: &LocalDisks,
     target: &MigrateOut,
     mut handshake: Handshake,
+    bandwidth: &Bandwidth,
     report_progress: impl Fn(u64, u64) + Sync,
 ) -> Result<TransferStats, MigrationError> {
     let root = disks.root.as_ref();
     if let Some(machine) = &mut machine {
         handshake.migration_spec = Some(machine.migration_spec().await?);
-        handshake.files = match root {
-            Some(root) => Manifest::for_running_vm(root).await?,
-            None => None,
-        };
-    } else {
-        let root = root.ok_or_else(|| MigrationError::Aborted("its disks cannot be moved".to_owned()))?;
-        handshake.files = Some(Manifest::for_stopped_vm(root)?);
     }
+    let is_running = machine.is_some();
+    handshake.files = match (root, &disks.root_checkpoint) {
+        (Some(root), Some(checkpoint)) => Some(Manifest::for_replicated_disk(root, checkpoint, is_running)),
+        (Some(root), None) if is_running => Manifest::for_running_vm(root).await?,
+        (Some(root), None) => Some(Manifest::for_stopped_vm(root)?),
+        (None, _) if is_running => None,
+        (None, _) => return Err(MigrationError::Aborted("its disks cannot be moved".to_owned())),
+    };
 
-    let bandwidth = Bandwidth::new(target.max_bytes_per_second);
     let connect = || async {
         let stream = copy::dial(node, &target.node, &target.address, &handshake).await?;
         Ok::<_, MigrationError>(bandwidth.limit(stream))
@@ -203,6 +206,7 @@ pub(crate) async fn send(
     let (Some(machine), Some(migration_spec)) = (machine, &handshake.migration_spec) else {
         return Ok(TransferStats {
             sent_bytes,
+            disk_bytes: 0,
             paused_ms: 0,
         });
     };
@@ -318,9 +322,10 @@ async fn run_with_relays<T>(relays: FuturesUnordered<impl Future>, work: impl Fu
 async fn send_guest_state(
     node: &Node,
     machine: &mut dyn Machine,
-    stream: Limited<PeerStream>,
+    mut stream: Limited<PeerStream>,
     report_progress: ProgressCallback<'_>,
 ) -> Result<TransferStats, MigrationError> {
+    stream.begin_memory();
     let (mut reader, mut writer) = split(stream);
     let mut guest_state = machine.start_migration().await?;
     node.fail_points.reach("agent.migrate.sending").await;
@@ -376,6 +381,7 @@ async fn poll_until_complete(machine: &mut dyn Machine) -> Result<TransferStats,
             } => {
                 return Ok(TransferStats {
                     sent_bytes,
+                    disk_bytes: 0,
                     paused_ms: downtime_ms,
                 });
             }

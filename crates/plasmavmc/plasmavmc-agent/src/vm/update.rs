@@ -57,7 +57,7 @@ impl VmTask {
         let wait_for_unplug = self.live_changes.error.is_empty();
         // Every step runs even if an earlier step fails. The first error is reported.
         let outcomes = [
-            Box::pin(self.reconcile_nics(assignment, wait_for_unplug)).await,
+            Box::pin(self.reconcile_nics(assignment, wait_for_unplug, &mut running)).await,
             self.update_fencing(spec, &mut running),
             self.grow(spec, &mut running).await,
         ];

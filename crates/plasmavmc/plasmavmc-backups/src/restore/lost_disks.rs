@@ -387,6 +387,7 @@ pub async fn plan(
         id: job.id,
         reason: format!("being restored from backup {}", job.backup),
         keep_stopped: false,
+        warm_import: None,
     });
     let relocation = lost::relocate(app, &held, &files.volume_ids).await?;
     Ok(PlannedRestore {

@@ -219,6 +219,7 @@ impl<'a> RestoreRequest<'a> {
             id: job.id,
             reason,
             keep_stopped: false,
+            warm_import: None,
         };
         Ok((response, hold, change))
     }

@@ -373,6 +373,8 @@ fn clear_node_constraints(config: &mut VmConfig) {
     config.features.clear();
     config.settings.cpu_model = None;
     config.settings.machine_type = None;
+    config.settings.huge_pages = None;
+    config.settings.pinned_cpus = false;
     config.network_mode = None;
     config.one_numa_cell = false;
 }

@@ -26,7 +26,7 @@ fn disks_in_use_cannot_be_deleted_replaced_or_moved() {
 
 #[test]
 fn nothing_reads_disks_that_are_being_replaced() {
-    for current in [Rollback, Import, Restore, Provision] {
+    for current in [Rollback, Import, Restore, Sync, Provision] {
         for requested in [Snapshot, Clone, Export, Copy, Migrate, Move] {
             assert!(
                 admit(current, requested) >= Verdict::Queue,
@@ -42,7 +42,7 @@ fn a_guest_can_always_be_stopped_and_a_stuck_vm_deleted() {
     for current in all_activities().filter(|current| !matches!(current, Delete | Restore)) {
         assert!(admit(current, Stop) < Verdict::Queue, "{current:?}");
     }
-    for current in [Start, Stop, Migrate, Move, Provision, Hold, Stalled] {
+    for current in [Start, Stop, Migrate, Move, Sync, Provision, Hold, Stalled] {
         assert!(admit(current, Delete) < Verdict::Queue, "{current:?}");
     }
 }

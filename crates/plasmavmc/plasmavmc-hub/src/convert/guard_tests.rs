@@ -15,6 +15,18 @@ use super::{
 use crate::storage::disk_plan;
 
 #[test]
+fn the_lower_bandwidth_limit_applies() {
+    let limits = [
+        [None, None],
+        [Some(0), Some(7)],
+        [Some(5), Some(7)],
+        [Some(9), Some(7)],
+        [Some(5), None],
+    ];
+    assert_eq!(limits.map(super::lowest_limit), [0, 7, 5, 7, 5]);
+}
+
+#[test]
 fn volume_list_is_complete_only_if_reported_complete_and_not_truncated() {
     for (volumes_known, count, is_complete) in [
         (true, MAX_REPORTED_VOLUMES, true),
@@ -149,6 +161,7 @@ fn disks_waiting_for_data_are_not_replicated() {
             id: Uuid::nil(),
             reason: String::new(),
             keep_stopped: false,
+            warm_import: None,
         });
         assert_eq!(disk_plan(&vm).replication.is_some(), is_replicated, "{vm:?}");
     }

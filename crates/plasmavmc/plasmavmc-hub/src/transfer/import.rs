@@ -7,7 +7,7 @@ use plasmavmc_client::agent::transfer_extent::Content;
 use plasmavmc_client::agent::{TransferChunk, TransferExtent, TransferRequest};
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 
-use super::{Connection, Frame, Item, vm_request, volume_request};
+use super::{Connection, Frame, Item, disk_request, vm_request, volume_request};
 use crate::Hub;
 
 /// An import in progress. The agent stages the written data, and nothing changes before [`Import::commit`].
@@ -26,7 +26,7 @@ impl Hub {
             items: items.iter().map(|(item, size)| item.to_wire(*size)).collect(),
             ..vm_request(vm)?
         };
-        Import::open(self, &vm.placement.node, request).await
+        Import::open(self, &vm.placement.node, request, Frame::Import).await
     }
 
     /// Starts replacing the contents of a detached volume, which is item 0 of the import.
@@ -35,14 +35,25 @@ impl Hub {
             items: vec![Item::Volume(volume.id).to_wire(volume.volume.size_bytes)],
             ..volume_request(volume)
         };
-        Import::open(self, node, request).await
+        Import::open(self, node, request, Frame::Import).await
+    }
+
+    /// Starts overwriting ranges of a disk of a warm import, which is item 0. Unlike in other imports, each
+    /// write takes effect at once, needs no alignment, and is only made durable by the commit.
+    pub async fn patch_disk(&self, vm: &VmRecord, disk: &Item) -> Result<Import, ApiError> {
+        Import::open(self, &vm.placement.node, disk_request(vm, disk)?, Frame::Patch).await
     }
 }
 
 impl Import {
-    async fn open(hub: &Hub, node: &Name, request: TransferRequest) -> Result<Self, ApiError> {
+    async fn open(
+        hub: &Hub,
+        node: &Name,
+        request: TransferRequest,
+        frame: fn(TransferRequest) -> Frame,
+    ) -> Result<Self, ApiError> {
         let item_sizes = request.items.iter().map(|item| item.size_bytes).collect();
-        let (connection, ready) = Connection::open(hub, node, Frame::Import(request)).await?;
+        let (connection, ready) = Connection::open(hub, node, frame(request)).await?;
         Ok(Self {
             connection,
             accepts_chunks: ready.accepts_chunks,
@@ -90,10 +101,7 @@ impl Import {
     /// Returns once the new contents are durable and in place. After an error the items are either all old or all new.
     pub async fn commit(mut self) -> Result<(), ApiError> {
         self.connection.send(Frame::Commit(true)).await?;
-        match self.connection.receive().await? {
-            Frame::Done(_) => Ok(()),
-            _ => Err(self.connection.protocol_error("it did not confirm the commit")),
-        }
+        self.connection.wait_until_done().await
     }
 }
 

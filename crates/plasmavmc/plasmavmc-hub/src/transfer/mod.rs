@@ -15,8 +15,10 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VolumeId};
 use plasmavmc_client::agent::transfer_frame::Kind as Frame;
 use plasmavmc_client::agent::{
-    PrepareRebuild, TransferFrame, TransferItem, TransferReady, TransferRequest, transfer_item,
+    DigestPage, DigestRequest, PrepareRebuild, TransferFrame, TransferItem, TransferReady, TransferRequest,
+    transfer_item,
 };
+use plasmavmc_client::warm_import::DiskDigestsRequest;
 use plasmavmc_core::admission::{Activity, Verdict, admit};
 use plasmavmc_store::records::{ImageReference, VmRecord, VolumeRecord};
 use tokio::time::timeout;
@@ -102,6 +104,15 @@ fn vm_request(vm: &VmRecord) -> Result<TransferRequest, ApiError> {
     })
 }
 
+fn disk_request(vm: &VmRecord, disk: &Item) -> Result<TransferRequest, ApiError> {
+    // The agent knows the disk's size.
+    let size_bytes = 0;
+    Ok(TransferRequest {
+        items: vec![disk.to_wire(size_bytes)],
+        ..vm_request(vm)?
+    })
+}
+
 fn volume_request(volume: &VolumeRecord) -> TransferRequest {
     TransferRequest {
         volume: volume_task(volume).volume,
@@ -122,10 +133,27 @@ impl Hub {
             boot_volume: vm.root_volume().is_some(),
         });
         let (mut connection, _) = Connection::open(self, &vm.placement.node, request).await?;
-        match connection.receive().await? {
-            Frame::Done(_) => Ok(()),
-            _ => Err(connection.protocol_error("it sent a frame out of turn")),
-        }
+        connection.wait_until_done().await
+    }
+
+    /// Returns a page of the digests of a disk of a warm import.
+    pub async fn disk_digests(
+        &self,
+        vm: &VmRecord,
+        disk: &Item,
+        selection: &DiskDigestsRequest,
+    ) -> Result<DigestPage, ApiError> {
+        let request = Frame::Digest(DigestRequest {
+            disk: Some(disk_request(vm, disk)?),
+            offset: selection.offset,
+            chunks: selection.chunks.clone(),
+        });
+        let (mut connection, _) = Connection::open(self, &vm.placement.node, request).await?;
+        let Frame::Digests(page) = connection.receive().await? else {
+            return Err(connection.protocol_error("it sent no digests"));
+        };
+        connection.wait_until_done().await?;
+        Ok(page)
     }
 }
 
@@ -191,6 +219,13 @@ impl Connection {
                 }
                 Some(frame) => return Ok(frame),
             }
+        }
+    }
+
+    async fn wait_until_done(&mut self) -> Result<(), ApiError> {
+        match self.receive().await? {
+            Frame::Done(_) => Ok(()),
+            _ => Err(self.protocol_error("it sent a frame out of turn")),
         }
     }
 

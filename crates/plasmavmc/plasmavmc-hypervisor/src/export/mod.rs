@@ -5,6 +5,7 @@
 //! later, incremental export reads only the chunks that have changed.
 
 mod checkpoint;
+mod editor;
 mod nbd;
 mod offline;
 mod rbd;
@@ -26,6 +27,7 @@ use crate::error::timed_out;
 use crate::{DiskId, HypervisorError};
 pub(crate) use checkpoint::CHECKPOINT_PREFIX;
 pub use checkpoint::Checkpoint;
+pub use editor::DiskEditor;
 use read_ahead::Source;
 pub use saved::{CheckpointOwner, SavedCheckpoints};
 pub(crate) use saved::{SavedBitmap, within_limits};

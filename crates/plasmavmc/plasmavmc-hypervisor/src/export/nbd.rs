@@ -1,4 +1,4 @@
-//! An NBD client for QEMU's server: fixed newstyle negotiation, structured replies, block status and trim.
+//! An NBD client for QEMU's server: fixed newstyle negotiation, structured replies, block status, writes and trim.
 //!
 //! Several reads can be in flight. Any other request needs an idle connection. The protocol is specified in
 //! the NBD project's `doc/proto.md`.
@@ -29,6 +29,8 @@ const INFO_EXPORT: u16 = 0;
 
 // Transmission: the commands, and the flag and types of the chunks of a structured reply.
 const CMD_READ: u16 = 0;
+const CMD_WRITE: u16 = 1;
+const CMD_FLUSH: u16 = 3;
 const CMD_TRIM: u16 = 4;
 const CMD_BLOCK_STATUS: u16 = 7;
 const NO_FLAGS: u16 = 0;
@@ -278,9 +280,25 @@ impl Client {
 
     pub(super) async fn trim(&mut self, offset: u64, length: u32) -> io::Result<()> {
         self.send_request(CMD_TRIM, NO_FLAGS, offset, length).await?;
+        self.read_empty_reply().await
+    }
+
+    pub(super) async fn write(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
+        let length = u32::try_from(data.len()).map_err(io::Error::other)?;
+        self.send_request(CMD_WRITE, NO_FLAGS, offset, length).await?;
+        self.stream.write_all(data).await?;
+        self.read_empty_reply().await
+    }
+
+    pub(super) async fn flush(&mut self) -> io::Result<()> {
+        self.send_request(CMD_FLUSH, NO_FLAGS, 0, 0).await?;
+        self.read_empty_reply().await
+    }
+
+    async fn read_empty_reply(&mut self) -> io::Result<()> {
         let header = self.read_reply_header().await?;
         if header.kind != REPLY_NONE || !header.is_last {
-            return Err(protocol_error("a reply does not fit the trim"));
+            return Err(protocol_error("a reply does not fit the request"));
         }
         Ok(())
     }

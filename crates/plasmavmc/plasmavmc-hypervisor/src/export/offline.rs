@@ -17,7 +17,7 @@ use crate::files::remove_file;
 /// `LISTEN_PID` must be the pid of `qemu-nbd`. That is the shell's own pid, `$$`, because the shell execs.
 const SOCKET_ACTIVATION_SCRIPT: &str = r#"LISTEN_PID=$$ LISTEN_FDS=1 exec qemu-nbd "$@" 3<&0 </dev/null"#;
 
-const DEFAULT_EXPORT: &str = "";
+pub(super) const DEFAULT_EXPORT: &str = "";
 
 #[derive(Debug)]
 pub(super) struct NbdServer(Child);
@@ -36,12 +36,23 @@ impl NbdServer {
     }
 
     /// Serves the block graph `blockdev` read-only, and returns the only connection to the server.
-    fn spawn(
+    fn spawn_read_only(
         mut blockdev: Value,
         options: &[&str],
         directory: &Path,
     ) -> Result<(Self, tokio::net::UnixStream), HypervisorError> {
         blockdev["read-only"] = true.into();
+        // Without `--persistent`, the server would exit and unlock the disk as soon as all of it is read.
+        let options = [options, &["--persistent", "--read-only"]].concat();
+        Self::spawn(&blockdev, &options, directory)
+    }
+
+    /// Serves the block graph `blockdev`, and returns the only connection to the server.
+    pub(super) fn spawn(
+        blockdev: &Value,
+        options: &[&str],
+        directory: &Path,
+    ) -> Result<(Self, tokio::net::UnixStream), HypervisorError> {
         let (listener, stream) = connected_listener(directory)?;
         // `--pdeathsig` has the kernel kill the server when this process dies. The argument after the script
         // is the shell's `$0`.
@@ -55,8 +66,7 @@ impl NbdServer {
                 "qemu-nbd",
             ])
             .args(options)
-            // Without `--persistent`, the server would exit and unlock the disk as soon as all of it is read.
-            .args(["--persistent", "--read-only", &format!("json:{blockdev}")])
+            .arg(format!("json:{blockdev}"))
             .stdin(listener)
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
@@ -65,8 +75,12 @@ impl NbdServer {
         Ok((server, stream))
     }
 
+    pub(super) fn has_exited(&mut self) -> bool {
+        !matches!(self.0.try_wait(), Ok(None))
+    }
+
     /// If the server has printed an error, that explains a failure better than the broken connection.
-    fn explain(&mut self, error: HypervisorError) -> HypervisorError {
+    pub(super) fn explain(&mut self, error: HypervisorError) -> HypervisorError {
         let message = self.kill_and_read_stderr();
         if message.is_empty() {
             return error;
@@ -92,7 +106,7 @@ impl DiskReader {
     /// # Errors
     /// Fails if `qemu-nbd` is missing or cannot open the disk.
     pub async fn open(blockdev: Value, directory: &Path) -> Result<Self, HypervisorError> {
-        let (mut server, stream) = NbdServer::spawn(blockdev, &[], directory)?;
+        let (mut server, stream) = NbdServer::spawn_read_only(blockdev, &[], directory)?;
         let connected = Self::connect(stream, DEFAULT_EXPORT).await;
         let mut reader = connected.map_err(|error| server.explain(error))?;
         reader.servers.push(server);
@@ -115,7 +129,7 @@ impl DiskReader {
             return Ok(());
         };
         let (mut server, stream) =
-            NbdServer::spawn(saved.blockdev()?, &["--bitmap", &earlier.name], directory)?;
+            NbdServer::spawn_read_only(saved.blockdev()?, &["--bitmap", &earlier.name], directory)?;
         self.skip_clean_chunks(stream, DEFAULT_EXPORT, &earlier.name, earlier.granularity_bytes)
             .await
             .map_err(|error| server.explain(error))?;

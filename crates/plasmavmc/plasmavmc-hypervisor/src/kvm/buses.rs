@@ -7,6 +7,7 @@
 use serde_json::{Value, json};
 
 use super::machine::KvmMachine;
+use super::pci_layout;
 use super::profile::{IOTHREAD, Profile};
 use super::volumes::device_name;
 use crate::{DiskBus, DiskId, Hardware, HypervisorError};
@@ -36,13 +37,14 @@ const AHCI_PORTS: usize = 6;
 
 /// Returns the `-device` values for the controllers that a guest needs in addition to the board's own.
 pub(super) fn controllers(hardware: &Hardware, profile: &Profile) -> Vec<String> {
+    let bus = pci_layout::fixed_bus(profile.guest.chipset());
     let mut devices = Vec::new();
     for scsi in SCSI_CONTROLLERS {
         if hardware.root_bus != scsi.bus && !hardware.volume_buses.contains(&scsi.bus) {
             continue;
         }
         let mut device = format!(
-            "{},id={},bus=pcie.0,addr={}",
+            "{},id={},bus={bus},addr={}",
             scsi.driver, scsi.id, scsi.pci_address
         );
         // QEMU has I/O threads only for virtio devices.
@@ -58,7 +60,7 @@ pub(super) fn controllers(hardware: &Hardware, profile: &Profile) -> Vec<String>
         for number in 0..count {
             let function = 4 + number;
             devices.push(format!(
-                "ich9-ahci,id=sata{number},bus=pcie.0,addr=0x1f.{function}"
+                "ich9-ahci,id=sata{number},bus={bus},addr=0x1f.{function}"
             ));
         }
     }

@@ -56,12 +56,12 @@ impl KvmBackend {
         let host = self.host.for_start(self.accelerator()).await?;
         let guest = match board {
             // An incoming migration must reproduce the source's hardware.
-            Board::Q35(Some(source)) => GuestProfile {
+            Board::Pc(Some(source)) => GuestProfile {
                 machine_type: Some(source.board.clone()),
                 ..source.profile.clone()
             },
             // An ordinary boot.
-            Board::Q35(None) => {
+            Board::Pc(None) => {
                 if let Some(bits) = host.address_bits {
                     address_space::fit(spec, bits)?;
                 }
@@ -69,7 +69,7 @@ impl KvmBackend {
                 // hardware.
                 let pinned_machine_type =
                     Intent::read(dir)?.and_then(|last_intent| last_intent.profile.guest.machine_type);
-                GuestProfile::for_boot(spec, pinned_machine_type, &host)
+                GuestProfile::for_boot(spec, pinned_machine_type, &host)?
             }
             Board::Microvm(_) => GuestProfile::for_microvm(spec, &host),
         };
@@ -154,7 +154,7 @@ impl KvmMachine {
             .qmp_command("qom-get", json!({ "path": "/machine", "property": "type" }))
             .await?;
         let machine_type = class.as_str().unwrap_or_default().trim_end_matches("-machine");
-        if !machine_type.starts_with(query::Q35_PREFIX) {
+        if !query::is_pc_machine_type(machine_type) {
             return Ok(None);
         }
         let version = self.qmp_command("query-version", json!({})).await?;

@@ -70,6 +70,7 @@ pub(super) struct KvmMachine {
     pub(super) reserves: BTreeMap<String, Reserve>,
     /// Whether QEMU is known to have the disks open for writing. A migration can leave them closed.
     pub(super) disks_active: bool,
+    pub(super) downtime_limit: super::downtime::DowntimeLimit,
     /// The number of failed requests that have been reported for each disk. `None` until QEMU has been asked.
     pub(super) failure_counts: Option<BTreeMap<Option<DiskId>, u64>>,
 }
@@ -104,6 +105,7 @@ impl KvmMachine {
             exit_reason: None,
             reserves: BTreeMap::new(),
             disks_active: false,
+            downtime_limit: Default::default(),
             failure_counts: None,
         };
 

@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::cdrom;
+use super::downtime::{DowntimeLimit, FIRST_DOWNTIME_LIMIT_MS};
 use super::machine::KvmMachine;
 use super::profile::GuestProfile;
 use super::resize::Topology;
@@ -34,11 +35,6 @@ const SOCKET_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for a cancelled migration to stop.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// QEMU pauses the guest once the remaining state can be sent within the *downtime limit*. It starts at this.
-const FIRST_DOWNTIME_LIMIT_MS: u64 = 300;
-/// The limit doubles after this many passes over the guest's memory, at most [`MAX_DOWNTIME_DOUBLINGS`] times.
-const PASSES_PER_DOWNTIME_DOUBLING: u64 = 8;
-const MAX_DOWNTIME_DOUBLINGS: u64 = 4;
 /// Higher than any network's speed, so that QEMU does not throttle the migration.
 const MAX_BANDWIDTH_BYTES_PER_S: u64 = 100 << 30;
 
@@ -222,6 +218,7 @@ impl KvmMachine {
             .map_err(HypervisorError::io("listen on", self.dir().join(OUTGOING_SOCKET)))?;
         // Throttle a guest that dirties memory faster than the network can send it.
         self.set_capability("auto-converge", true).await?;
+        self.downtime_limit = DowntimeLimit::default();
         let limits =
             json!({ "downtime-limit": FIRST_DOWNTIME_LIMIT_MS, "max-bandwidth": MAX_BANDWIDTH_BYTES_PER_S });
         self.qmp_command("migrate-set-parameters", limits).await?;
@@ -276,8 +273,10 @@ impl KvmMachine {
     /// disk mirrors and lets the migration continue.
     pub(super) async fn poll_migration(&mut self) -> Result<MigrationProgress, HypervisorError> {
         let reply = self.qmp_command("query-migrate", json!({})).await?;
-        let limit_ms = downtime_limit_ms(reply["ram"]["dirty-sync-count"].as_u64().unwrap_or(0));
-        if reply["status"] == "active" && limit_ms > FIRST_DOWNTIME_LIMIT_MS {
+        let passes = reply["ram"]["dirty-sync-count"].as_u64().unwrap_or(0);
+        if reply["status"] == "active"
+            && let Some(limit_ms) = self.downtime_limit.raise(passes)
+        {
             self.qmp_command("migrate-set-parameters", json!({ "downtime-limit": limit_ms }))
                 .await?;
         }
@@ -302,10 +301,6 @@ impl KvmMachine {
             .map_err(|_| timed_out("the completion of a migration", CANCEL_TIMEOUT))??;
         self.clear_mirrors().await
     }
-}
-
-fn downtime_limit_ms(passes: u64) -> u64 {
-    FIRST_DOWNTIME_LIMIT_MS << (passes / PASSES_PER_DOWNTIME_DOUBLING).min(MAX_DOWNTIME_DOUBLINGS)
 }
 
 fn parse_progress(reply: &Value) -> MigrationProgress {
@@ -371,12 +366,6 @@ mod tests {
         assert_eq!(newer.adapt_spec(&with_seed).unwrap(), with_seed);
         let error = newer.adapt_spec(&without_seed).unwrap_err();
         assert!(error.to_string().contains("genisoimage"));
-    }
-
-    #[test]
-    fn the_downtime_limit_rises_with_the_passes_up_to_a_bound() {
-        let limits = [0, 7, 8, 16, 32, u64::MAX].map(downtime_limit_ms);
-        assert_eq!(limits, [300, 300, 600, 1200, 4800, 4800]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The QEMU backend (machine type q35 or microvm), accelerated by KVM or emulated by TCG.
+//! The QEMU backend (machine type q35, i440fx or microvm), accelerated by KVM or emulated by TCG.
 //!
 //! Each machine has one directory, which holds its intent record, root disk, sockets and console log. QEMU is
 //! started confined (see `sandbox`), in its own session and with no pipe to its parent, so it outlives the
@@ -19,10 +19,12 @@ mod command;
 mod copies;
 pub mod disk;
 mod disk_faults;
+mod downtime;
 mod export;
 pub mod firmware;
 mod guest;
 mod host;
+pub mod huge_pages;
 mod jobs;
 mod launch;
 pub mod layers;
@@ -32,6 +34,8 @@ pub mod mirror;
 mod names;
 mod nics;
 mod passthrough;
+mod pci_layout;
+mod pinning;
 mod ports;
 pub mod probe;
 mod profile;
@@ -209,7 +213,7 @@ impl KvmBackend {
                 });
             }
             // `None` boots the guest instead of waiting for an incoming migration.
-            None => Board::Q35(None),
+            None => Board::Pc(None),
         };
         let dir = self.machine_dirs.create_for_start(&spec.id)?;
         // RBD volumes put a Ceph key into the directory, which QEMU needs only while it starts.
@@ -227,19 +231,23 @@ impl KvmBackend {
         prepare_machine_dir(spec, dir).await?;
         // This precedes the sandbox, which changes the permissions of the disks and so their fingerprints.
         let saved_checkpoints = match board {
-            Board::Q35(Some(_)) => Vec::new(),
-            Board::Q35(None) | Board::Microvm(_) => checkpoints::take_saved(spec, dir).await,
+            Board::Pc(Some(_)) => Vec::new(),
+            Board::Pc(None) | Board::Microvm(_) => checkpoints::take_saved(spec, dir).await,
         };
 
         // Build the sandbox and the command line.
         let accelerator = self.accelerator().kind;
         let devices = passthrough::prepare(&spec.hardware.devices).await?;
+        huge_pages::check_room(spec)?;
+        let host_cpus = pinning::claim(&self.host.settings.pinned_cpus, spec)?;
         let mut spec = spec.clone();
         // This also lowers the values in `spec` to the host's limits.
-        let profile = self.choose_profile(&mut spec, dir, board).await?;
+        let mut profile = self.choose_profile(&mut spec, dir, board).await?;
+        profile.host_cpus = host_cpus.numbers;
         let sandbox = Sandbox::prepare(dir, &profile, accelerator)?;
         let mut qemu = Launch::build(&spec, accelerator, dir, board, profile)?;
         qemu.add_passthrough(&devices)?;
+        qemu.inherited.extend(host_cpus.locks.into_iter().map(Into::into));
         let pauses_for_checkpoints = !saved_checkpoints.is_empty() && !qemu.starts_paused();
         if pauses_for_checkpoints {
             qemu.start_paused();
@@ -280,7 +288,7 @@ impl KvmBackend {
         let spec = &abi.adapt_spec(spec)?;
         let dir = self.machine_dirs.create_for_start(&spec.id)?;
         let _erase_key_on_drop = crate::rbd::EraseKeyOnDrop(dir.clone());
-        let mut machine = self.launch_machine(spec, &dir, Board::Q35(Some(&abi))).await?;
+        let mut machine = self.launch_machine(spec, &dir, Board::Pc(Some(&abi))).await?;
         match machine.start_incoming_migration(&abi).await {
             Ok(stream) => Ok((Box::new(machine), stream)),
             Err(error) => {
@@ -294,7 +302,11 @@ impl KvmBackend {
         match self.machine_dirs.find(id)? {
             MachineLookup::Absent => Ok(AdoptOutcome::Absent),
             MachineLookup::Running(dir, intent) => {
-                let machine = KvmMachine::connect(dir, intent).await?;
+                let mut machine = KvmMachine::connect(dir, intent).await?;
+                // The previous agent may have exited right after it started the process.
+                if let Err(error) = machine.pin_vcpus().await {
+                    tracing::warn!(vm = %id, %error, "cannot pin the vCPUs of a running guest");
+                }
                 Ok(AdoptOutcome::Running(Box::new(machine)))
             }
             MachineLookup::Ended(intent, reason) => {
@@ -375,7 +387,9 @@ async fn spawn(
     launch(command, PROGRAM, dir, &stderr_path, intent, async |intent| {
         // The monitor socket is one of the last things that QEMU opens during startup.
         wait_for_socket(&crate::serial::socket_path(dir, MONITOR)).await?;
-        KvmMachine::connect(dir.to_owned(), intent).await
+        let mut machine = KvmMachine::connect(dir.to_owned(), intent).await?;
+        machine.pin_vcpus().await?;
+        Ok(machine)
     })
     .await
 }

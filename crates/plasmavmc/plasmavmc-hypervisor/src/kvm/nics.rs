@@ -1,14 +1,16 @@
-//! The secondary NICs of a QEMU guest. They share the hot-plug ports with its volumes.
+//! The secondary NICs of a QEMU guest. On q35, they share the hot-plug ports with its volumes.
 //!
 //! QEMU is the only record of which NICs a running guest has, so every step can be repeated after a crash.
 
 use std::fs::File;
 
+use plasmavmc_core::pci::Chipset;
 use serde_json::{Value, json};
 
 use super::machine::KvmMachine;
-use super::ports::{self, ROOT_PORTS};
-use crate::{HypervisorError, NicId, QmpErrorKind, SecondaryNic, tap};
+use super::pci_layout::{self, ROOT_PORTS};
+use super::ports;
+use crate::{HypervisorError, NicId, NicModel, QmpErrorKind, SecondaryNic, tap};
 
 pub(super) const VHOST_NET: &str = "/dev/vhost-net";
 /// The names under which QEMU receives the descriptors of the tap and vhost devices.
@@ -41,11 +43,10 @@ pub(super) fn no_free_port_error() -> HypervisorError {
     HypervisorError::Invalid("the guest has no free port for another NIC".to_owned())
 }
 
-/// Returns the `device_add` arguments for a NIC, which is a virtio device unless `emulated_model` is set. The
-/// empty `romfile` disables the network boot ROM.
-pub(super) fn device(nic: &SecondaryNic, port: &str, emulated_model: Option<&str>) -> Value {
+/// Returns the `device_add` arguments for a NIC. The empty `romfile` disables the network boot ROM.
+pub(super) fn device(nic: &SecondaryNic, port: &str, model: NicModel) -> Value {
     json!({
-        "driver": emulated_model.unwrap_or("virtio-net-pci"),
+        "driver": model.driver(),
         "id": device_id(nic.id), "netdev": netdev_id(nic.id), "mac": nic.mac, "bus": port, "romfile": "",
     })
 }
@@ -68,11 +69,20 @@ impl KvmMachine {
         Ok(ports)
     }
 
-    /// Returns the NIC's preferred port if it is free, and otherwise the highest free port.
-    async fn port_for(&mut self, id: NicId) -> Result<String, HypervisorError> {
-        let ports = std::iter::once(preferred_port(id))
-            .chain(ports::all().rev())
-            .collect();
+    /// Returns the NIC's preferred port if it is free, and otherwise the highest free port. A running q35 cannot
+    /// get another bus, so the NIC's own address is used only on i440fx.
+    async fn port_for(&mut self, nic: &SecondaryNic) -> Result<String, HypervisorError> {
+        let ports = match self.profile().guest.chipset() {
+            Chipset::Q35 => std::iter::once(preferred_port(nic.id))
+                .chain(ports::all().rev())
+                .collect(),
+            Chipset::I440fx => match nic.device.pci_address {
+                Some(address) => vec![pci_layout::port_at_address(address)],
+                None => pci_layout::default_i440fx_addresses(nic.id.index)
+                    .map(pci_layout::port_at_address)
+                    .collect(),
+            },
+        };
         self.first_free_port(ports).await?.ok_or_else(no_free_port_error)
     }
 
@@ -86,7 +96,7 @@ impl KvmMachine {
                 nic.id.index
             )));
         }
-        let port = self.port_for(nic.id).await?;
+        let port = self.port_for(nic).await?;
 
         // A netdev, the host's side of the NIC, exists only if an earlier attempt was interrupted. So this
         // normally fails.
@@ -101,8 +111,9 @@ impl KvmMachine {
         for queue in queues {
             self.pass_file(TAP_FD_NAME, &queue).await?;
         }
-        let emulated_model = self.spec().hardware.emulated_nic();
-        if self.profile().guest.vhost_net && emulated_model.is_none() {
+        let chipset = self.profile().guest.chipset();
+        let model = self.spec().hardware.nic_model(chipset, nic.id.index, nic.device);
+        if self.profile().guest.vhost_net && model == NicModel::Virtio {
             let vhost = File::options().read(true).write(true).open(VHOST_NET);
             let vhost = vhost.map_err(HypervisorError::io("open", VHOST_NET))?;
             self.pass_file(VHOST_FD_NAME, &vhost).await?;
@@ -111,9 +122,7 @@ impl KvmMachine {
         }
         self.qmp_command("netdev_add", netdev).await?;
 
-        let added = self
-            .qmp_command("device_add", device(nic, &port, emulated_model))
-            .await;
+        let added = self.qmp_command("device_add", device(nic, &port, model)).await;
         if added.is_err() {
             // Ignore a failure of the cleanup, and report the `device_add` error.
             let _ = self.qmp_command("netdev_del", delete_arguments).await;

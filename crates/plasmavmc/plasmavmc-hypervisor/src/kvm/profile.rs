@@ -10,12 +10,13 @@ use std::fs::File;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
+use plasmavmc_core::pci::{Chipset, PciAddress};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::address_space;
 use super::host::{cpu_model, features};
 use super::sandbox::Cgroup;
+use super::{address_space, pci_layout};
 use crate::{Firmware, HostInfo, HypervisorError, MachineSpec};
 
 /// Number of volumes that start on the PCIe ports that every guest has. Further volumes use the extra ports.
@@ -57,6 +58,10 @@ pub(crate) struct GuestProfile {
     pub(super) extra_ports: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) generation_id: Option<String>,
+    /// The index and address of each NIC that the guest booted with outside the shared ports. On q35, they
+    /// determine the numbers of all buses.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) nic_addresses: Vec<(u8, PciAddress)>,
 }
 
 /// The options that a QEMU process was started with.
@@ -74,6 +79,9 @@ pub(crate) struct Profile {
     /// Whether the read-only backing files of the disks were opened with small caches. Older releases did not
     /// do that.
     pub(super) bounded_caches: bool,
+    /// The host CPU of each vCPU of a pinned guest.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) host_cpus: Vec<usize>,
 }
 
 /// Whether a guest's memory size must be padded for the guest to survive a live migration.
@@ -83,11 +91,14 @@ pub(crate) struct Profile {
 /// so misses later writes to those pages (`cpu_physical_memory_sync_dirty_bitmap`). The guest arrives with
 /// some stale pages, and loses a device or crashes. Any other size takes a slower path that is correct.
 ///
-/// Only BIOS guests are padded, because OVMF with Secure Boot crashes with such a size.
+/// Only BIOS guests are padded, because OVMF with Secure Boot crashes with such a size. Huge pages cannot be padded.
 fn needs_padding(spec: &MachineSpec, host: &HostInfo) -> bool {
     let is_small = spec.memory_mib.saturating_mul(spec.vcpus.into()) <= MAX_PADDED_VCPU_MIB;
     let is_affected = !host.has_feature(features::KVM) && !features::is_qemu_9_or_later(&host.qemu_version);
-    is_affected && is_small && spec.hardware.firmware == Firmware::Bios
+    is_affected
+        && is_small
+        && spec.hardware.firmware == Firmware::Bios
+        && spec.hardware.huge_page_bytes.is_none()
 }
 
 /// Returns the guest's address bits under KVM, or `None` under emulation. A guest cannot migrate to a host
@@ -111,27 +122,43 @@ fn kvm_address_bits(host: &HostInfo) -> Option<u32> {
 }
 
 impl GuestProfile {
-    /// Returns the profile for booting a q35 guest.
+    /// Returns the profile for booting a guest with firmware.
     ///
     /// The machine type is the one in `spec`, or else that of the guest's last start on this host, or else
-    /// the newest that the host has.
-    pub(super) fn for_boot(spec: &MachineSpec, last_machine_type: Option<String>, host: &HostInfo) -> Self {
-        let newest_machine_type = host.machine_types.last().cloned();
-        let machine_type = spec
+    /// the newest that the host has. A type of another chipset is passed over.
+    pub(super) fn for_boot(
+        spec: &MachineSpec,
+        last_machine_type: Option<String>,
+        host: &HostInfo,
+    ) -> Result<Self, HypervisorError> {
+        let chipset = spec.platform.chipset;
+        let mut candidates = spec
             .platform
             .machine_type
-            .clone()
-            .or(last_machine_type)
-            .or(newest_machine_type);
+            .iter()
+            .chain(&last_machine_type)
+            .chain(host.machine_types.iter().rev());
+        let machine_type = candidates.find(|name| chipset.has_machine_type(name)).cloned();
+        if machine_type.is_none() && chipset != Chipset::Q35 {
+            return Err(HypervisorError::Unsupported {
+                hypervisor: "this node",
+                operation: format!(
+                    "emulate the chipset {} with QEMU {}; use `hearth vm update --chipset q35`",
+                    chipset.name(),
+                    host.qemu_version
+                ),
+            });
+        }
         let queues = if host.has_feature(features::MULTIQUEUE) {
             spec.vcpus
         } else {
             1
         };
-        Self {
+        Ok(Self {
             machine_type,
             cpu_model: spec.platform.cpu_model.clone(),
-            balloon: host.has_feature(features::BALLOON),
+            // A huge page that the guest reported as free would return to the pool, where another guest could take it.
+            balloon: host.has_feature(features::BALLOON) && spec.hardware.huge_page_bytes.is_none(),
             watchdog: host.has_feature(features::WATCHDOG),
             pvpanic: host.has_feature(features::PVPANIC),
             net_queues: queues.min(MAX_NET_QUEUES),
@@ -142,7 +169,20 @@ impl GuestProfile {
             no_hyper_v: !host.has_feature(features::HYPER_V),
             extra_ports: spec.volumes.len() > BASIC_VOLUME_PORTS,
             generation_id: spec.hardware.generation_id.clone(),
-        }
+            nic_addresses: pci_layout::nic_addresses(chipset, &spec.hardware),
+        })
+    }
+
+    pub(super) fn chipset(&self) -> Chipset {
+        self.machine_type
+            .as_deref()
+            .map(Chipset::of_machine_type)
+            .unwrap_or_default()
+    }
+
+    pub(super) fn address_of_nic(&self, index: u8) -> Option<PciAddress> {
+        let entry = self.nic_addresses.iter().find(|(listed, _)| *listed == index);
+        entry.map(|(_, address)| *address)
     }
 
     pub(super) fn for_microvm(spec: &MachineSpec, host: &HostInfo) -> Self {
@@ -198,12 +238,14 @@ impl Profile {
             direct_io: host.has_feature(features::DIRECT_IO),
             confined: host.has_feature(features::CONFINEMENT),
             cgroup: None,
+            host_cpus: Vec::new(),
             bounded_caches: true,
         })
     }
 
-    /// Moves a virtio disk to the I/O thread.
+    /// Puts a device at the location of its port, and moves a virtio disk to the I/O thread.
     pub(super) fn tune_device(&self, device: &mut Value) {
+        pci_layout::place(self.guest.chipset(), device);
         if self.iothread && device["driver"] == "virtio-blk-pci" {
             device["iothread"] = IOTHREAD.into();
         }
@@ -254,7 +296,8 @@ mod tests {
                 "id": "a", "epoch": 1, "generation": 1, "name": "a", "vcpus": 1, "memory_mib": memory_gib << 10,
                 "disk": { "image": "/i", "format": "raw", "size_bytes": 0 }, "platform": { "cpu_model": model },
             });
-            let profile = GuestProfile::for_boot(&serde_json::from_value(spec).unwrap(), None, &host);
+            let profile =
+                GuestProfile::for_boot(&serde_json::from_value(spec).unwrap(), None, &host).unwrap();
             assert_eq!(profile.address_bits, Some(expected), "{model} {memory_gib}");
         }
     }
@@ -281,7 +324,8 @@ mod tests {
                 "id": "a", "epoch": 1, "generation": 1, "name": "a", "vcpus": vcpus, "memory_mib": memory_mib,
                 "disk": { "image": "/i", "format": "raw", "size_bytes": 0 },
             });
-            let profile = GuestProfile::for_boot(&serde_json::from_value(spec.clone()).unwrap(), None, &host);
+            let profile =
+                GuestProfile::for_boot(&serde_json::from_value(spec.clone()).unwrap(), None, &host).unwrap();
             assert_eq!(profile.padded_memory, expected, "{version} {has_kvm} {spec}");
         }
     }

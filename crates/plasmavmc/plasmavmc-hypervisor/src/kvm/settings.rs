@@ -35,6 +35,8 @@ pub struct Settings {
     pub disk_bytes_per_second: Option<NonZeroU64>,
     /// Each guest's limit of operations per second on that disk, also for reads and writes separately.
     pub disk_iops: Option<NonZeroU64>,
+    /// The host CPUs for pinned vCPUs, which get them in this order.
+    pub pinned_cpus: Vec<usize>,
     /// Optional features that are not used even where they are available.
     pub disable: Vec<String>,
 }
@@ -47,6 +49,7 @@ impl Default for Settings {
             cgroup: "/sys/fs/cgroup/hearth".into(),
             disk_bytes_per_second: None,
             disk_iops: None,
+            pinned_cpus: Vec::new(),
             disable: Vec::new(),
         }
     }

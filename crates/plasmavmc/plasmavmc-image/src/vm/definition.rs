@@ -62,8 +62,13 @@ impl Definition {
         }
     }
 
-    pub(super) fn warn_chipset(&mut self, source_chipset: &str) {
-        self.warn(&format!("the chipset changes from {source_chipset} to q35"));
+    /// Huge pages and host CPUs belong to the source's host, and need an administrator's consent here.
+    pub(super) fn warn_huge_pages(&mut self) {
+        self.warn_dropped("huge pages; turn them on with `hearth vm update --huge-pages`");
+    }
+
+    pub(super) fn warn_pinned_cpus(&mut self) {
+        self.warn_dropped("the choice of host CPUs; pin the vCPUs with `hearth vm update --pinned-cpus`");
     }
 
     pub(super) fn set_notes(&mut self, notes: &str) {
@@ -141,23 +146,29 @@ impl Definition {
         Ok(())
     }
 
-    /// Gives the disks named in `order` their boot indexes, and makes the first one the root disk by moving it
-    /// to the front. Names that are not disks are skipped. If no disk is named, the firmware sees all of them.
+    /// Gives the disks and NICs named in `order` their boot indexes, and makes the first disk the root disk by moving
+    /// it to the front. Other names are skipped. If no disk is named, the firmware sees all of them.
     pub(super) fn apply_boot_order<'a>(&mut self, order: impl IntoIterator<Item = &'a str>) {
-        let disks = &mut self.vm.disks;
+        let Description { disks, nics, .. } = &mut self.vm;
+        let mut order = Vec::from_iter(order.into_iter().map(|name| name.trim().to_owned()));
+        if !disks.iter().any(|disk| order.contains(&disk.name)) {
+            order.extend(disks.iter().map(|disk| disk.name.clone()));
+        }
         let mut positions = Vec::new();
-        for name in order {
-            let position = disks.iter().position(|disk| disk.name == name.trim());
-            positions.extend(position.filter(|position| !positions.contains(position)));
-        }
-        if positions.is_empty() {
-            positions.extend(0..disks.len());
-        }
-        // A single boot disk needs no index.
-        if positions.len() > 1 {
-            for (&position, boot_index) in positions.iter().zip(1..) {
-                disks[position].options.boot_index = Some(boot_index);
+        let mut boot_indexes = 1..=u8::MAX;
+        for name in &order {
+            if let Some(position) = disks.iter().position(|disk| disk.name == *name) {
+                if !positions.contains(&position) {
+                    positions.push(position);
+                    disks[position].options.boot_index = boot_indexes.next();
+                }
+            } else if let Some(nic) = nics.iter_mut().find(|nic| nic.name == *name) {
+                nic.options.boot_index = nic.options.boot_index.or_else(|| boot_indexes.next());
             }
+        }
+        // A single boot disk needs no index to come first.
+        if let [position] = positions[..] {
+            disks[position].options.boot_index.take_if(|index| *index == 1);
         }
         let Some(&index) = positions.first() else {
             return;

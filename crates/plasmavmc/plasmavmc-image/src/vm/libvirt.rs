@@ -7,7 +7,7 @@ use roxmltree::Node;
 
 use super::definition::UNKNOWN_SIZE;
 use super::xml::{self, attribute, child, child_attribute, elements, field};
-use super::{Bus, Definition, DiskOptions, NicOptions, TPM_STATE, UEFI_VARIABLES, text};
+use super::{Bus, Definition, DiskOptions, NicOptions, TPM_STATE, UEFI_VARIABLES, libvirt_pci, text};
 use crate::bytes::printable;
 use crate::detect::DiskFormat;
 
@@ -17,12 +17,14 @@ const IGNORED_ELEMENTS: &str = "name uuid hwuuid genid title description metadat
     seclabel on_poweroff on_reboot on_crash emulator controller console input graphics video audio memballoon rng watchdog panic";
 /// For each element, its children that are read, only concern the source host, or request something that every
 /// Hearth VM has. Any other child causes a warning.
-const KNOWN_CHILDREN: [(&str, &str); 7] = [
+const KNOWN_CHILDREN: [(&str, &str); 9] = [
     (
         "os",
         "type loader nvram firmware boot bootmenu kernel initrd cmdline",
     ),
     ("features", "acpi apic pae vmport smm hyperv"),
+    ("memoryBacking", "hugepages"),
+    ("cputune", "vcpupin"),
     ("cpu", "model vendor topology"),
     (
         "disk",
@@ -31,7 +33,7 @@ const KNOWN_CHILDREN: [(&str, &str); 7] = [
     ("iotune", "total_bytes_sec total_iops_sec group_name"),
     (
         "interface",
-        "mac source target model driver address alias rom vlan bandwidth mtu",
+        "mac source target model driver address alias rom vlan bandwidth mtu boot",
     ),
     ("bandwidth", "inbound outbound"),
 ];
@@ -72,9 +74,7 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     let os = child(domain, "os").ok_or("it has no <os>")?;
     parse_firmware(&mut definition, os)?;
     let machine = child_attribute(os, "type", "machine").unwrap_or("pc");
-    if !machine.contains("q35") {
-        definition.warn_chipset("i440fx");
-    }
+    definition.vm.options.chipset = Some(text::parse_chipset(machine)?);
     // An empty `<genid/>` asks libvirt for a new ID.
     let generation_id = child_text("genid").filter(|id| !id.is_empty());
     definition.vm.options.generation_id = generation_id.map(text::normalize_uuid).transpose()?;
@@ -131,6 +131,7 @@ fn add_devices(definition: &mut Definition, domain: Node<'_, '_>, uuid: Option<&
     }
 
     let mut disks = Vec::new();
+    let mut boot_order = Vec::new();
     for node in nodes {
         match node.tag_name().name() {
             // Disks are added last, because they must be sorted first.
@@ -138,11 +139,25 @@ fn add_devices(definition: &mut Definition, domain: Node<'_, '_>, uuid: Option<&
                 let target = child_attribute(node, "target", "dev").ok_or("a <disk> has no <target dev>")?;
                 disks.push((target, node));
             }
-            "interface" if attribute(node, "type") != Some("hostdev") => add_nic(definition, node)?,
+            "interface" if attribute(node, "type") != Some("hostdev") => {
+                let name = format!("net{}", definition.vm.nics.len());
+                add_nic(definition, devices, &name, node)?;
+                boot_order.extend(parse_boot_order(node)?.map(|order| (order, name)));
+            }
             "tpm" if is_emulated_tpm2(node) => add_tpm(definition, node, uuid),
             "clock" if !definition.vm.windows && has_offset_from_utc(node) => {
                 definition.warn_dropped("the clock's offset from UTC");
             }
+            name @ ("memoryBacking" | "cputune") => {
+                if child(node, "hugepages").is_some() {
+                    definition.warn_huge_pages();
+                }
+                if child(node, "vcpupin").is_some() {
+                    definition.warn_pinned_cpus();
+                }
+                warn_unknown_children(definition, node, &format!("<{name}>"));
+            }
+            "vcpu" if attribute(node, "cpuset").is_some() => definition.warn_pinned_cpus(),
             _ if needs_no_warning(node) => {}
             name => match attribute(node, "type") {
                 Some(kind) => definition.warn_dropped(format!("<{name} type='{kind}'>")),
@@ -150,7 +165,29 @@ fn add_devices(definition: &mut Definition, domain: Node<'_, '_>, uuid: Option<&
             },
         }
     }
-    add_drives(definition, devices, disks)
+    add_drives(definition, devices, disks, &mut boot_order)?;
+
+    // Without an order for each device, `<os>` lists kinds of devices.
+    let os_children = child(domain, "os").into_iter().flat_map(|os| os.children());
+    let kinds = os_children
+        .filter(|node| node.has_tag_name("boot"))
+        .filter_map(|node| attribute(node, "dev"));
+    if kinds
+        .take_while(|kind| *kind != "hd")
+        .any(|kind| kind == "network")
+    {
+        boot_order.push((0, "net0".to_owned()));
+    }
+    boot_order.sort_unstable();
+    definition.apply_boot_order(boot_order.iter().map(|(_, name)| name.as_str()));
+    Ok(())
+}
+
+fn parse_boot_order(device: Node<'_, '_>) -> Result<Option<u32>, String> {
+    let order = child_attribute(device, "boot", "order");
+    order
+        .map(|text| text::parse_count(text, "a boot order"))
+        .transpose()
 }
 
 fn has_offset_from_utc(clock: Node<'_, '_>) -> bool {
@@ -184,11 +221,12 @@ fn is_emulated_tpm2(tpm: Node<'_, '_>) -> bool {
         && child_attribute(tpm, "backend", "version") != Some("1.2")
 }
 
-/// Adds the `<disk>` elements, each given with its target name, and applies their boot order.
+/// Adds the `<disk>` elements, each given with its target name, and lists those that have a place in `boot_order`.
 fn add_drives(
     definition: &mut Definition,
     devices: Node<'_, '_>,
     mut disks: Vec<(&str, Node<'_, '_>)>,
+    boot_order: &mut Vec<(u32, String)>,
 ) -> Result<(), String> {
     // Sort the disks as libvirt does: the buses in the order of their first appearance, and the disks of a
     // bus by their target names.
@@ -203,19 +241,14 @@ fn add_drives(
         (bus_rank, name.len(), *name)
     });
 
-    let mut boot_order = Vec::new();
     for (name, disk) in disks {
         match attribute(disk, "device") {
             Some("cdrom") => definition.add_cdrom(source_location(disk)),
             Some("floppy") => definition.warn_dropped(format!("the floppy drive {name}")),
             _ => add_disk(definition, devices, name, disk)?,
         }
-        if let Some(position_text) = child_attribute(disk, "boot", "order") {
-            boot_order.push((text::parse_count(position_text, "a boot order")?, name));
-        }
+        boot_order.extend(parse_boot_order(disk)?.map(|order| (order, name.to_owned())));
     }
-    boot_order.sort_unstable();
-    definition.apply_boot_order(boot_order.into_iter().map(|(_, name)| name));
     Ok(())
 }
 
@@ -372,8 +405,12 @@ fn declared_format(disk: Node<'_, '_>) -> Result<Option<DiskFormat>, String> {
     }
 }
 
-fn add_nic(definition: &mut Definition, nic: Node<'_, '_>) -> Result<(), String> {
-    let name = format!("net{}", definition.vm.nics.len());
+fn add_nic(
+    definition: &mut Definition,
+    devices: Node<'_, '_>,
+    name: &str,
+    nic: Node<'_, '_>,
+) -> Result<(), String> {
     let source = ["network", "bridge", "dev"]
         .into_iter()
         .find_map(|kind| child_attribute(nic, "source", kind));
@@ -386,9 +423,10 @@ fn add_nic(definition: &mut Definition, nic: Node<'_, '_>) -> Result<(), String>
     network_parts.extend(elements(nic, "tag").filter_map(|tag| attribute(tag, "id")));
     let network = network_parts.join(".");
 
-    warn_unknown_children(definition, nic, &name);
+    warn_unknown_children(definition, nic, name);
     let mut options = NicOptions {
         mtu: text::parse_limit(child_attribute(nic, "mtu", "size"))?,
+        pci_address: libvirt_pci::guest_address(devices, nic)?,
         ..NicOptions::default()
     };
     if let Some(bandwidth) = child(nic, "bandwidth") {
@@ -399,9 +437,9 @@ fn add_nic(definition: &mut Definition, nic: Node<'_, '_>) -> Result<(), String>
         };
         options.ingress_bits_per_second = bits_per_second("inbound")?;
         options.egress_bits_per_second = bits_per_second("outbound")?;
-        warn_unknown_children(definition, bandwidth, &name);
+        warn_unknown_children(definition, bandwidth, name);
     }
     let model = child_attribute(nic, "model", "type").unwrap_or("rtl8139");
     let mac = child_attribute(nic, "mac", "address");
-    definition.add_nic(&name, model, mac, &network, options)
+    definition.add_nic(name, model, mac, &network, options)
 }

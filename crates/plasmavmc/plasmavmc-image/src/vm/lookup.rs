@@ -21,6 +21,8 @@ pub struct Lookup {
     pub files: BTreeMap<String, PathBuf>,
     /// Names of the disks to leave out.
     pub skipped: BTreeSet<String>,
+    /// Whether the VM may be running.
+    pub writers: local::Writers,
 }
 
 impl Lookup {

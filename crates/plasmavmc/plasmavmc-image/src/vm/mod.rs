@@ -8,6 +8,7 @@
 mod definition;
 mod firmware;
 mod libvirt;
+mod libvirt_pci;
 mod lookup;
 mod ova_descriptor;
 mod ova_writer;
@@ -23,6 +24,7 @@ mod vmdk_writer;
 mod vmx;
 mod xml;
 
+use plasmavmc_core::pci::{Chipset, PciAddress};
 use serde::{Deserialize, Serialize};
 
 pub(crate) use definition::Definition;
@@ -73,6 +75,8 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct VmOptions {
+    /// `None` if the source does not say.
+    pub chipset: Option<Chipset>,
     /// One of QEMU's CPU models, an x86-64 level, or `host`.
     pub cpu_model: Option<String>,
     /// The VM generation ID, in the byte order of QEMU's `vmgenid`.
@@ -101,6 +105,10 @@ pub struct NicOptions {
     /// The limit on traffic to the guest.
     pub ingress_bits_per_second: Option<u64>,
     pub egress_bits_per_second: Option<u64>,
+    /// The address that gives the interface the same name in Linux as on the source.
+    pub pci_address: Option<PciAddress>,
+    /// The NIC's place in the boot order that it shares with the disks.
+    pub boot_index: Option<u8>,
 }
 
 /// A disk of a VM.
@@ -167,8 +175,7 @@ impl Description {
         for nic in &mut self.nics {
             nic.options = NicOptions::default();
         }
-        let warning =
-            "not kept: boot order, limits, CPU model, notes and similar options, which need a newer server";
+        let warning = "not kept: chipset, PCI addresses, boot order, limits, CPU model, notes and similar options, which need a newer server";
         self.warnings.push(warning.to_owned());
     }
 }

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use plasmavmc_core::pci::Chipset;
+
 use super::{Bus, Description, Model, resource_type};
 
 const CIM_SCHEMA_PREFIX: &str = "http://schemas.dmtf.org/wbem/wscim/1/cim-schema/2/CIM";
@@ -29,9 +31,9 @@ fn escape(text: &str) -> String {
 }
 
 /// Formats a `hearth:` attribute with a leading space, or returns an empty string if there is no value.
-fn hearth_attribute(name: &str, value: Option<&str>) -> String {
+fn hearth_attribute(name: &str, value: Option<impl ToString>) -> String {
     value
-        .map(|value| format!(r#" hearth:{name}="{}""#, escape(value)))
+        .map(|value| format!(r#" hearth:{name}="{}""#, escape(&value.to_string())))
         .unwrap_or_default()
 }
 
@@ -70,6 +72,7 @@ pub(super) fn descriptor(vm: &Description, sizes: &[u64]) -> String {
         None
     };
     let system_attributes = hearth_attribute("uuid", vm.uuid.as_deref())
+        + &hearth_attribute("chipset", vm.options.chipset.map(Chipset::name))
         + &hearth_attribute("uefiVariables", variables_file.as_deref());
     // The ID is CIM's (1 is "Other", 101 is "Linux 64-Bit"), and the name is VMware's.
     let (os_id, os) = if vm.windows {
@@ -179,7 +182,10 @@ fn hardware_items(vm: &Description) -> HardwareItems {
     );
     for (index, disk) in vm.disks.iter().enumerate() {
         let attributes = hearth_attribute("bus", Some(disk.bus.name()))
-            + &hearth_attribute("serial", disk.serial.as_deref());
+            + &hearth_attribute("serial", disk.serial.as_deref())
+            + &hearth_attribute("bootIndex", disk.options.boot_index)
+            + &hearth_attribute("maxIops", disk.options.max_iops)
+            + &hearth_attribute("maxBytesPerSecond", disk.options.max_bytes_per_second);
         let unit = if index < SCSI_INITIATOR { index } else { index + 1 };
         let resource = format!("ovf:/disk/disk{index}");
         items.add(
@@ -214,7 +220,12 @@ fn hardware_items(vm: &Description) -> HardwareItems {
         } else {
             None
         };
-        let attributes = hearth_attribute("model", real_model);
+        let attributes = hearth_attribute("model", real_model)
+            + &hearth_attribute("pciAddress", nic.options.pci_address)
+            + &hearth_attribute("bootIndex", nic.options.boot_index)
+            + &hearth_attribute("mtu", nic.options.mtu)
+            + &hearth_attribute("ingressBitsPerSecond", nic.options.ingress_bits_per_second)
+            + &hearth_attribute("egressBitsPerSecond", nic.options.egress_bits_per_second);
         items.add(&nic.name, resource_type::ETHERNET, &attributes, &fields);
     }
     if vm.tpm {

@@ -1,10 +1,11 @@
 //! Reads an OVF descriptor (DMTF DSP0243), with VMware's, VirtualBox's and Hearth's extensions.
 //!
-//! Hearth's own exports add the attributes `uuid`, `uefiVariables`, `bus`, `serial` and `model`. They take
-//! precedence over what the rest of the descriptor says.
+//! Hearth's own exports add attributes such as `uuid`, `chipset`, `bus` and `bootIndex`. They take precedence over
+//! what the rest of the descriptor says.
 //!
 //! An error is a sentence fragment in which "it" is the descriptor. The caller adds the context.
 
+use plasmavmc_core::pci::Chipset;
 use roxmltree::Node;
 
 use super::definition::UNKNOWN_SIZE;
@@ -79,14 +80,38 @@ pub(crate) fn parse(text: &str) -> Result<Definition, String> {
         definition.set_notes(field(section, "Annotation").unwrap_or_default());
     }
     warn_unused_settings(&mut definition, system, hardware);
-    let is_hearths_export = items.iter().any(|item| attribute(*item, "bus").is_some());
-    if !is_hearths_export {
-        definition.warn_chipset("the source's");
+    definition.vm.options.chipset = parse_chipset(system, &items)?;
+    if definition.vm.options.chipset.is_none() {
+        definition.warn("the descriptor names no chipset, so the VM gets q35");
     }
     if elements(system, "ProductSection").any(|section| xml::child(section, "Property").is_some()) {
         definition.warn_dropped("the OVF environment with the appliance's properties");
     }
     Ok(definition)
+}
+
+/// Whether Hearth has written the descriptor of these items.
+fn is_hearths_export(items: &[Node<'_, '_>]) -> bool {
+    items.iter().any(|item| attribute(*item, "bus").is_some())
+}
+
+fn parse_chipset(system: Node<'_, '_>, items: &[Node<'_, '_>]) -> Result<Option<Chipset>, String> {
+    let virtualbox_name = elements(system, "Chipset").find_map(|node| attribute(node, "type"));
+    if let Some(name) = attribute(system, "chipset").or(virtualbox_name) {
+        return match name.to_ascii_lowercase().as_str() {
+            "q35" | "ich9" => Ok(Some(Chipset::Q35)),
+            "i440fx" | "piix3" => Ok(Some(Chipset::I440fx)),
+            _ => Err(format!("its chipset `{name:.40}` is not supported")),
+        };
+    }
+    if is_hearths_export(items) {
+        return Ok(Some(Chipset::Q35));
+    }
+    // VMware emulates the 440BX, and VirtualBox names its chipset unless that is the 440FX.
+    let family = field(system, "VirtualSystemType")
+        .unwrap_or_default()
+        .to_ascii_lowercase();
+    Ok((family.starts_with("vmx-") || family.starts_with("virtualbox")).then_some(Chipset::I440fx))
 }
 
 /// Adds the supported hardware items, and warns about the others.
@@ -204,7 +229,10 @@ fn order_disks(
     boot_order.sort_by_key(|(rank, _)| *rank);
 
     definition.vm.disks = disks.into_iter().map(|(_, disk)| disk).collect();
-    definition.boot_first(boot_order.iter().map(|(_, name)| name.as_str()));
+    // Hearth's disks are in their order, and have their boot indexes already.
+    if !is_hearths_export(items) {
+        definition.boot_first(boot_order.iter().map(|(_, name)| name.as_str()));
+    }
 }
 
 /// Returns a disk's name in a VMX file, such as `scsi0:1`.
@@ -311,7 +339,15 @@ fn add_nic(definition: &mut Definition, system: Node<'_, '_>, item: Node<'_, '_>
         model.unwrap_or("e1000"),
         mac,
         field(item, "Connection").unwrap_or_default(),
-        NicOptions::default(),
+        NicOptions {
+            mtu: text::parse_limit(attribute(item, "mtu"))?,
+            ingress_bits_per_second: text::parse_limit(attribute(item, "ingressBitsPerSecond"))?,
+            egress_bits_per_second: text::parse_limit(attribute(item, "egressBitsPerSecond"))?,
+            pci_address: attribute(item, "pciAddress")
+                .map(|text| text::parse_number(text, "a PCI address"))
+                .transpose()?,
+            boot_index: text::parse_limit(attribute(item, "bootIndex"))?,
+        },
     )
 }
 
@@ -361,7 +397,11 @@ fn add_disk(
         bus,
         attribute(item, "serial"),
         size_bytes,
-        DiskOptions::default(),
+        DiskOptions {
+            boot_index: text::parse_limit(attribute(item, "bootIndex"))?,
+            max_iops: text::parse_limit(attribute(item, "maxIops"))?,
+            max_bytes_per_second: text::parse_limit(attribute(item, "maxBytesPerSecond"))?,
+        },
     )
 }
 

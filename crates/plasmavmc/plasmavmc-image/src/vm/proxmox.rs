@@ -4,6 +4,8 @@
 
 use std::collections::BTreeMap;
 
+use plasmavmc_core::pci::{Chipset, PciAddress};
+
 use super::definition::UNKNOWN_SIZE;
 use super::{Bus, Definition, DiskOptions, NicOptions, TPM_STATE, UEFI_VARIABLES, text};
 use crate::bytes::printable;
@@ -62,10 +64,27 @@ fn parse_settings<'a>(
                 .split_once(':')
                 .filter(|(key, _)| is_valid_key(key.trim()))
                 .ok_or_else(|| format!("line {number} is not `key: value`"))?;
+            check_plain_value(key.trim(), value.trim())
+                .map_err(|reason| format!("line {number} {reason}"))?;
             settings.insert(key.trim(), value.trim());
         }
     }
     Ok(settings)
+}
+
+/// Proxmox knows no quotation marks, and no comment after a value. Either would become a part of a name or a tag.
+fn check_plain_value(key: &str, value: &str) -> Result<(), &'static str> {
+    const FREE_TEXT_KEYS: [&str; 2] = ["args", "description"];
+    if FREE_TEXT_KEYS.contains(&key) {
+        return Ok(());
+    }
+    if value.split_whitespace().any(|word| word.starts_with('#')) {
+        return Err("has a comment after its value; give the comment a line of its own");
+    }
+    if value.starts_with(['"', '\'']) {
+        return Err("has quotation marks around its value; remove them");
+    }
+    Ok(())
 }
 
 fn is_valid_key(key: &str) -> bool {
@@ -92,12 +111,12 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     definition.vm.vcpus = Some(vcpus);
     definition.vm.memory_bytes = Some(DEFAULT_MEMORY_BYTES);
     // Only the Windows types start with `w`: `wxp`, `w2k8`, `win11` and so on.
-    definition.vm.windows = get("ostype").is_some_and(|kind| kind.starts_with('w'));
+    definition.vm.windows = get("ostype").is_some_and(|kind| kind.starts_with(['w', 'W']));
 
     if sockets > 1 {
         definition.warn_dropped(format!("the {sockets} sockets; all CPUs become cores of one"));
     }
-    warn_about_machine(&mut definition, get("machine").unwrap_or("pc"));
+    set_chipset(&mut definition, get("machine").unwrap_or("pc"))?;
     definition.set_notes(&parse_notes(text));
 
     // Disks keep the order in which they are added, so apply the drives in their default boot order.
@@ -112,15 +131,18 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     // Newer configurations have `boot: order=scsi0;net0`. Older ones name the disk in `bootdisk`.
     let boot = parse_properties(get("boot").unwrap_or_default(), "legacy");
     match boot.get("order") {
-        Some(order) => {
-            let is_disk = |name: &str| definition.vm.disks.iter().any(|disk| disk.name == name.trim());
-            let mut before_disks = order.split(';').take_while(|name| !is_disk(name));
-            if let Some(nic) = before_disks.find(|name| name.trim().starts_with("net")) {
-                definition.warn_dropped(format!("booting from the network with {nic}"));
-            }
-            definition.apply_boot_order(order.split(';'));
+        Some(order) => definition.apply_boot_order(order.split(';')),
+        None => {
+            // Here `n` stands for the network, and `c` for the disk.
+            let mut before_disk = boot
+                .get("legacy")
+                .into_iter()
+                .flat_map(|kinds| kinds.chars())
+                .take_while(|kind| *kind != 'c');
+            let first_nic = definition.vm.nics.first().map(|nic| nic.name.clone());
+            let boot_nic = first_nic.filter(|_| before_disk.any(|kind| kind == 'n'));
+            definition.boot_first(boot_nic.as_deref().into_iter().chain(get("bootdisk")));
         }
-        None => definition.boot_first(get("bootdisk")),
     }
     Ok(definition)
 }
@@ -142,12 +164,13 @@ fn percent_decode(text: &str) -> String {
         .into_owned()
 }
 
-fn warn_about_machine(definition: &mut Definition, value: &str) {
+fn set_chipset(definition: &mut Definition, value: &str) -> Result<(), String> {
     let mut options = parse_properties(value, "type");
-    if !options.remove("type").is_some_and(|kind| kind.contains("q35")) {
-        definition.warn_chipset("i440fx");
-    }
+    let name = options.remove("type").unwrap_or("pc");
+    definition.vm.options.chipset =
+        Some(text::parse_chipset(name).map_err(|reason| format!("`machine`: {reason}"))?);
     warn_unused_options(definition, "machine", options);
+    Ok(())
 }
 
 /// Warns about the options that the reader has left in a property string, unless they are off.
@@ -279,6 +302,8 @@ fn apply_setting(
         "vmgenid" if ["0", "1"].contains(&value) => {}
         "vmgenid" => definition.vm.options.generation_id = Some(text::normalize_uuid(value)?),
         "balloon" | "numa" if value == "0" => {}
+        "hugepages" => definition.warn_huge_pages(),
+        "affinity" => definition.warn_pinned_cpus(),
         "serial0" if value == "socket" => {}
         _ if device_kind == "net" => {
             check_no_decimal_comma(value)?;
@@ -384,6 +409,19 @@ fn parse_size(text: &str) -> Option<u64> {
     text.parse().ok()
 }
 
+/// Returns the address that Proxmox gives the NIC `key`. Those from `net6` on are behind a further bridge, which
+/// Hearth lacks.
+fn nic_address(chipset: Chipset, key: &str) -> Option<PciAddress> {
+    const SLOTS: [u8; 6] = [18, 19, 20, 21, 22, 23];
+    let (_, number) = text::split_device_key(key)?;
+    let bus = match chipset {
+        Chipset::I440fx => 0,
+        Chipset::Q35 => 6,
+    };
+    let slot = *SLOTS.get(number as usize)?;
+    Some(PciAddress { bus, slot })
+}
+
 fn add_nic(definition: &mut Definition, key: &str, value: &str) -> Result<(), String> {
     let mut nic = parse_properties(value, "model");
     // A NIC is written as `model=virtio,macaddr=MAC`, or in the shorthand `virtio=MAC`. Each option is
@@ -411,6 +449,8 @@ fn add_nic(definition: &mut Definition, key: &str, value: &str) -> Result<(), St
         mtu: text::parse_limit(nic.remove("mtu"))?.filter(|mtu| *mtu != 1),
         ingress_bits_per_second: bits_per_second,
         egress_bits_per_second: bits_per_second,
+        pci_address: nic_address(definition.vm.options.chipset.unwrap_or_default(), key),
+        boot_index: None,
     };
     // Hearth chooses the queues itself.
     nic.remove("queues");

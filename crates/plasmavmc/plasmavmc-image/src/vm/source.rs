@@ -22,7 +22,7 @@ use super::{
 use crate::bytes::printable;
 use crate::detect::{Content, DiskFormat, Packing, detect};
 use crate::job::Job;
-use crate::local::{self, AllowedDirs, LocalDisk};
+use crate::local::{self, AllowedDirs, LocalDisk, Writers};
 use crate::unpack::{self, UnpackedFile};
 use crate::{ImportError, Options, appliance, foreign, qcow2, volume};
 
@@ -159,6 +159,24 @@ impl<'a> Source<'a> {
         files
     }
 
+    /// # Errors
+    /// Fails if VMware has locked the VM, as it does while the VM runs.
+    pub fn check_not_locked_by_vmware(&self) -> Result<(), ImportError> {
+        if self.is_locked_by_vmware() {
+            return Err(ImportError::unusable(
+                "VMware has locked the VM, so it may be running",
+                "shut it down; if it is off, remove the `.lck` files beside its disks and its `.vmx`",
+            ));
+        }
+        Ok(())
+    }
+
+    fn is_locked_by_vmware(&self) -> bool {
+        let files = self.files();
+        let mut paths = files.iter().filter_map(|(_, path)| path.canonicalize().ok());
+        has_vmware_lock(&self.path) || paths.any(|path| has_vmware_lock(&path))
+    }
+
     /// Detects the file's format, unpacking it if necessary, and parses the configuration.
     fn read_definition(&self) -> Result<(Definition, DiskStorage), ImportError> {
         if let Some(header) = vma::header(&self.path)? {
@@ -247,6 +265,10 @@ impl<'a> Source<'a> {
         }
     }
 
+    fn writers(&self) -> Writers {
+        self.lookup.map_or(Writers::Refused, |lookup| lookup.writers)
+    }
+
     /// Fails on a server, which must not open any file but the upload.
     fn require_lookup(&self) -> Result<&'a Lookup, ImportError> {
         self.lookup.ok_or_else(|| {
@@ -304,7 +326,7 @@ impl<'a> Source<'a> {
         if let Some(replacement) = self.lookup.and_then(|lookup| lookup.files.get(name)) {
             let format = replacement_format(replacement, reference.format)?;
             // The user chose this file, so it may refer to files in any directory.
-            let disk = LocalDisk::open(replacement, format, AllowedDirs::Any)?;
+            let disk = LocalDisk::open(replacement, format, AllowedDirs::Any, self.writers())?;
             return Ok(Some(Input::local(disk)));
         }
 
@@ -358,7 +380,7 @@ impl<'a> Source<'a> {
         } else {
             AllowedDirs::Only(&search_dirs)
         };
-        let disk = LocalDisk::open(&path, reference.format, allowed_dirs)?;
+        let disk = LocalDisk::open(&path, reference.format, allowed_dirs, self.writers())?;
         Ok(Some(Input::local(disk)))
     }
 
@@ -401,7 +423,12 @@ impl<'a> Source<'a> {
         // A member outside the work directory is the user's own file, which is read in place. It may refer to
         // other files in the search directories.
         if !file.path.starts_with(work_dir) {
-            let disk = LocalDisk::open(&file.path, declared_format, AllowedDirs::Only(search_dirs))?;
+            let disk = LocalDisk::open(
+                &file.path,
+                declared_format,
+                AllowedDirs::Only(search_dirs),
+                self.writers(),
+            )?;
             return Ok(Input::local(disk));
         }
 
@@ -414,7 +441,7 @@ impl<'a> Source<'a> {
             _ => {}
         }
         let only_itself = AllowedDirs::Only(std::slice::from_ref(&file.path));
-        let disk = LocalDisk::open(&file.path, declared_format, only_itself)
+        let disk = LocalDisk::open(&file.path, declared_format, only_itself, self.writers())
             .map_err(|error| with_member_name(error, &file.path, name))?;
         Ok(Input::local(disk))
     }
@@ -476,7 +503,8 @@ impl<'a> Source<'a> {
             self.job.check_disk_size(disk.size_bytes)?;
         }
 
-        let is_locked = disk_files.iter().any(|path| has_vmware_lock(path)) || has_vmware_lock(&self.path);
+        let is_locked = self.writers() == Writers::Refused && self.is_locked_by_vmware();
+        let definition = &mut self.definition;
         if is_locked {
             definition
                 .warn("VMware has locked the VM; if it is running, the copy of its disks is inconsistent");
@@ -692,16 +720,6 @@ fn with_member_name(mut error: ImportError, scratch: &Path, name: &str) -> Impor
 /// Reads a firmware state file into memory, up to the maximum state size.
 fn read_state(extents: Vec<Extent>, size: u64) -> Result<Vec<u8>, ImportError> {
     let mut stream = Stream::default();
-    let mut bytes = Vec::new();
-    let size = size.min(firmware::MAX_STATE_BYTES);
     stream.push(0, extents);
-    while let Some((offset, data)) = stream.read()?
-        && offset < size
-    {
-        // The stream skips holes, so fill the gap before this chunk with zeros.
-        bytes.resize(offset as usize, 0);
-        bytes.extend(data);
-    }
-    bytes.resize(size as usize, 0);
-    Ok(bytes)
+    Ok(stream.read_at(0, size.min(firmware::MAX_STATE_BYTES))?)
 }

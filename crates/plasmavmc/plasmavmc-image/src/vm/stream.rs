@@ -7,7 +7,7 @@
 //! Each part starts at a multiple of 1 MiB, and the gaps are zero-filled. On the wire, the whole stream uses
 //! a sparse encoding that leaves out runs of zeros.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::Path;
@@ -16,7 +16,7 @@ use std::time::SystemTime;
 
 use super::{Description, firmware};
 use crate::ImportError;
-use crate::local::{self, AllowedDirs};
+use crate::local::Writers;
 
 const MAGIC: &[u8] = b"HEARTHVM";
 const ALIGNMENT: u64 = 1 << 20;
@@ -85,6 +85,12 @@ impl Description {
         parts
     }
 
+    /// Returns the offset at which the disks end, and the UEFI variables and the TPM state follow.
+    #[must_use]
+    pub fn firmware_state_offset(&self) -> u64 {
+        self.parts().get(self.disks.len()).map_or(0, |part| part.start)
+    }
+
     /// Returns the total length of the stream.
     #[must_use]
     pub fn stream_bytes(&self) -> u64 {
@@ -114,12 +120,35 @@ impl Extent {
             offset: 0,
         }
     }
+
+    const fn end(&self) -> u64 {
+        self.start + self.length
+    }
+
+    fn read_error(&self, error: &io::Error) -> io::Error {
+        io::Error::other(format!("cannot read `{}`: {error}", self.file.display()))
+    }
+
+    /// Returns the extent's file, which stays open in `cache` for the next extent.
+    fn open<'a>(&self, cache: &'a mut Option<(Arc<Path>, File)>) -> io::Result<&'a mut File> {
+        let entry = match cache.take() {
+            Some((path, file)) if path == self.file => (path, file),
+            _ => {
+                let file = File::open(&self.file).map_err(|error| self.read_error(&error))?;
+                (self.file.clone(), file)
+            }
+        };
+        Ok(&mut cache.insert(entry).1)
+    }
 }
 
 /// Reads the body of a VM stream (everything after the header) from the source files.
 #[derive(Debug, Default)]
 pub struct Stream {
-    extents: VecDeque<Extent>,
+    /// In ascending order.
+    extents: Vec<Extent>,
+    /// Where [`Self::read`] continues.
+    position: u64,
     /// The file of the last read, which stays open for the next extent.
     current_file: Option<(Arc<Path>, File)>,
     /// The modification time of each source file when it was first registered.
@@ -140,7 +169,8 @@ impl Stream {
         for extent in &extents {
             self.watch(&extent.file);
         }
-        self.extents.extend(extents.into_iter().map(|extent| Extent {
+        let extents = extents.into_iter().filter(|extent| extent.length > 0);
+        self.extents.extend(extents.map(|extent| Extent {
             start: start + extent.start,
             ..extent
         }));
@@ -152,46 +182,68 @@ impl Stream {
     /// # Errors
     /// Fails if a source file cannot be read or has changed. The message names the file.
     pub fn read(&mut self) -> io::Result<Option<(u64, Vec<u8>)>> {
-        while let Some(extent) = self.extents.front_mut() {
-            let with_path = |error: io::Error| {
-                io::Error::other(format!("cannot read `{}`: {error}", extent.file.display()))
-            };
-            let open_entry = match self.current_file.take() {
-                Some((path, file)) if path == extent.file => (path, file),
-                _ => (extent.file.clone(), File::open(&extent.file).map_err(with_path)?),
-            };
-            let (_, file) = self.current_file.insert(open_entry);
+        let Some(start) = self.next_chunk_with_data(self.position)? else {
+            self.check_sources_unchanged()?;
+            return Ok(None);
+        };
+        self.position = start + CHUNK_BYTES;
+        // The chunk ends with its last extent, and so within its part.
+        let extent_count = self
+            .extents
+            .partition_point(|extent| extent.start < self.position);
+        let data_end = self.extents[..extent_count].last().map_or(start, Extent::end);
+        let data = self.read_at(start, data_end.min(self.position) - start)?;
+        Ok(Some((start, data)))
+    }
 
-            // Skip a leading hole in whole MiB, then read one chunk.
-            let hole_length = hole_bytes(file, extent.offset).min(extent.length);
-            let skipped_bytes = hole_length / CHUNK_BYTES * CHUNK_BYTES;
-            let chunk_bytes = (extent.length - skipped_bytes).min(CHUNK_BYTES);
-            let mut data = vec![0; chunk_bytes as usize];
-            file.seek(SeekFrom::Start(extent.offset + skipped_bytes))
-                .and_then(|_| file.read_exact(&mut data))
-                .map_err(with_path)?;
-            let start = extent.start + skipped_bytes;
+    /// Makes [`Self::read`] continue at `offset`, a multiple of 1 MiB.
+    pub const fn seek(&mut self, offset: u64) {
+        self.position = offset;
+    }
 
-            // Shrink the extent to its unread rest. The extent is removed once a read finds it empty.
-            let consumed_bytes = skipped_bytes + chunk_bytes;
-            extent.start += consumed_bytes;
-            extent.offset += consumed_bytes;
-            extent.length -= consumed_bytes;
-            if !data.is_empty() {
-                return Ok(Some((start, data)));
+    /// Returns the offset of the first MiB that is not a hole, from the multiple of 1 MiB `offset` on.
+    ///
+    /// # Errors
+    /// Fails if a source file cannot be opened.
+    pub fn next_chunk_with_data(&mut self, offset: u64) -> io::Result<Option<u64>> {
+        let first = self.extents.partition_point(|extent| extent.end() <= offset);
+        for extent in &self.extents[first..] {
+            let start = extent.start.max(offset);
+            let file = extent.open(&mut self.current_file)?;
+            let data_start = start + hole_bytes(file, extent.offset + start - extent.start);
+            if data_start < extent.end() {
+                return Ok(Some(data_start - data_start % CHUNK_BYTES));
             }
-            self.extents.pop_front();
         }
-
-        self.check_sources_unchanged()?;
         Ok(None)
+    }
+
+    /// Reads any range. What no extent covers is zeros.
+    ///
+    /// # Errors
+    /// Fails if a source file cannot be read. The message names the file.
+    pub fn read_at(&mut self, offset: u64, length: u64) -> io::Result<Vec<u8>> {
+        let mut data = vec![0; length as usize];
+        let end = offset + length;
+        let first = self.extents.partition_point(|extent| extent.end() <= offset);
+        for extent in self.extents[first..]
+            .iter()
+            .take_while(|extent| extent.start < end)
+        {
+            let start = extent.start.max(offset);
+            let range = (start - offset) as usize..(extent.end().min(end) - offset) as usize;
+            let file = extent.open(&mut self.current_file)?;
+            file.seek(SeekFrom::Start(extent.offset + start - extent.start))
+                .and_then(|_| file.read_exact(&mut data[range]))
+                .map_err(|error| extent.read_error(&error))?;
+        }
+        Ok(data)
     }
 
     /// Runs after the last read. The copy is consistent only if no file has changed meanwhile.
     fn check_sources_unchanged(&self) -> io::Result<()> {
         for (path, initial_mtime) in &self.watched {
-            // This fails if a running VM now has the file open for writing.
-            local::open_file(path, AllowedDirs::Any).map_err(io::Error::other)?;
+            Writers::Refused.check(path).map_err(io::Error::other)?;
             if modification_time(path) != *initial_mtime {
                 return Err(io::Error::other(format!(
                     "`{}` changed while it was read; shut its VM down first",

@@ -5,6 +5,8 @@ use std::io;
 use std::path::Path;
 use std::str::FromStr;
 
+use plasmavmc_core::pci::Chipset;
+
 use crate::bytes::read_at;
 
 /// Maximum size of a configuration file. An OVF descriptor can contain licence texts, but never disk data.
@@ -64,6 +66,28 @@ pub(super) fn parse_bool(text: &str) -> Result<bool, String> {
         "1" | "true" | "yes" | "on" => Ok(true),
         "0" | "false" | "no" | "off" => Ok(false),
         _ => Err(format!("`{text}` is neither true nor false")),
+    }
+}
+
+/// Returns the chipset of one of QEMU's machine types, such as `pc`, `pc-1.0`, `pc-i440fx-8.1` or `q35`.
+pub(super) fn parse_chipset(machine_type: &str) -> Result<Chipset, String> {
+    // Proxmox appends its own revision, as in `q35+pve1`.
+    let name = machine_type.split('+').next().unwrap_or_default();
+    let has_version = name
+        .strip_prefix("pc-")
+        .is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
+    if ["q35", "ubuntu-q35"].contains(&name) || name.starts_with("pc-q35-") {
+        Ok(Chipset::Q35)
+    } else if ["pc", "ubuntu"].contains(&name)
+        || name.starts_with("pc-i440fx-")
+        || name.starts_with("rhel")
+        || has_version
+    {
+        Ok(Chipset::I440fx)
+    } else {
+        Err(format!(
+            "the machine type `{machine_type:.40}` is neither i440fx nor q35"
+        ))
     }
 }
 

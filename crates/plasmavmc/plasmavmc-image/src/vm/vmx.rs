@@ -5,6 +5,8 @@
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use plasmavmc_core::pci::Chipset;
+
 use super::definition::UNKNOWN_SIZE;
 use super::{Bus, Definition, DiskOptions, NicOptions, text};
 
@@ -173,7 +175,8 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     add_devices(&mut definition, &vmx)?;
     definition.boot_first(vmx.get("bios.hddorder").unwrap_or_default().split(','));
     definition.set_notes(vmx.get("annotation").unwrap_or_default());
-    definition.warn_chipset("i440bx");
+    // VMware emulates the 440BX, which is the successor of the 440FX.
+    definition.vm.options.chipset = Some(Chipset::I440fx);
     definition.warn_unused(vmx.unused_keys());
     Ok(definition)
 }

@@ -222,7 +222,15 @@ fn api() -> Api<Backups> {
         .inessential(&["dry_run_plasmavmc"])
         .body_limit(MAX_JSON_BYTES)
         .body_limit_of(IMAGE_UPLOADS, plasmavmc_hub::config::default_max_image_bytes())
-        .body_limit_of(&["upload_volume", "write_guest_file"], MAX_UPLOAD_BYTES)
+        .body_limit_of(
+            &[
+                "upload_volume",
+                "write_guest_file",
+                "sync_import",
+                "cut_over_import",
+            ],
+            MAX_UPLOAD_BYTES,
+        )
         .body_limit_of(&["import_vm"], MAX_UPLOAD_BYTES * max_disks_per_vm)
         .streams(&["start_exec", "get_exec"])
         .references(references::KINDS, |app| {

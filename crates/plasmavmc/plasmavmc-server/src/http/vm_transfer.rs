@@ -12,6 +12,7 @@ use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_backups::Backups;
 use plasmavmc_client::vm_transfer::{VmExportQuery, VmImport, VmImportQuery};
+use plasmavmc_client::warm_import::{CutoverQuery, DiskChanges, DiskDigests, DiskDigestsRequest};
 use plasmavmc_vms::App;
 use plasmavmc_vms::app::idempotency::IdempotencyKey;
 use plasmavmc_vms::vm::{export, import};
@@ -24,6 +25,9 @@ use super::idempotency::KeyHeader;
 pub(super) fn routes() -> OpenApiRouter<Backups> {
     OpenApiRouter::new()
         .routes(routes!(import))
+        .routes(routes!(import_digests))
+        .routes(routes!(sync_import))
+        .routes(routes!(cut_over_import))
         .routes(routes!(export))
 }
 
@@ -59,6 +63,66 @@ async fn import(
     let mut body = body.into_data_stream();
     let imported = import::import(&app, &ctx, &project, &query, &key, &mut body).await?;
     Ok(Json(imported).into_response())
+}
+
+/// Returns digests of a disk of an unfinished warm import.
+///
+/// Requires `vmc.vm.create` and `vmc.projectimage.import`.
+#[utoipa::path(
+    post, path = "/v1/projects/{project}/vms/{vm}/import/disks/{disk}/digests", operation_id = "get_import_digests", tag = "vms",
+    params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), ("disk" = u32, Path, description = "Index of the disk; 0 is the root disk")),
+    request_body = DiskDigestsRequest,
+    responses((status = 200, body = DiskDigests))
+)]
+async fn import_digests(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, vm, disk)): Path<(String, String, String)>,
+    Json(request): Json<DiskDigestsRequest>,
+) -> Result<Json<DiskDigests>, ApiError> {
+    let digests = import::changes::digests(&app, &ctx, &project, &vm, &disk, &request).await?;
+    Ok(Json(digests))
+}
+
+/// Overwrites ranges of a disk of an unfinished warm import.
+///
+/// What has arrived before a failure is kept. Requires `vmc.vm.create` and `vmc.projectimage.import`.
+#[utoipa::path(
+    post, path = "/v1/projects/{project}/vms/{vm}/import/disks/{disk}/changes", operation_id = "sync_import", tag = "vms",
+    params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), ("disk" = u32, Path, description = "Index of the disk; 0 is the root disk")),
+    request_body(content_type = "application/octet-stream", description = "The changed blocks, in the sparse encoding"),
+    responses((status = 200, body = DiskChanges))
+)]
+async fn sync_import(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, vm, disk)): Path<(String, String, String)>,
+    body: Body,
+) -> Result<Json<DiskChanges>, ApiError> {
+    let mut body = body.into_data_stream();
+    let changes = import::changes::apply(&app, &ctx, &project, &vm, &disk, &mut body).await?;
+    Ok(Json(changes))
+}
+
+/// Finishes a warm import if every disk has the digest of its source.
+///
+/// The VM can be started afterwards. Requires `vmc.vm.create` and `vmc.projectimage.import`.
+#[utoipa::path(
+    post, path = "/v1/projects/{project}/vms/{vm}/import/cutover", operation_id = "cut_over_import", tag = "vms",
+    params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), CutoverQuery),
+    request_body(content_type = "application/octet-stream", description = "A VM stream with only the description and the firmware state"),
+    responses((status = 200, body = VmImport))
+)]
+async fn cut_over_import(
+    ctx: OpContext,
+    State(app): State<App>,
+    Path((project, vm)): Path<(String, String)>,
+    Query(query): Query<CutoverQuery>,
+    body: Body,
+) -> Result<Json<VmImport>, ApiError> {
+    let mut body = body.into_data_stream();
+    let imported = import::cutover::cut_over(&app, &ctx, &project, &vm, &query, &mut body).await?;
+    Ok(Json(imported))
 }
 
 /// Exports a running or stopped VM with its volumes as an OVA.

@@ -11,9 +11,10 @@ use hearth_api::{Json, ListQuery, OptionalJson, PageSizeAlias, Pagination, Path,
 use hearth_service::error::ApiError;
 use hearth_types::ListOptions;
 use iam_client::OpContext;
+use plasmavmc_client::migration::MigrationRequest;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::trash::DeleteQuery;
-use plasmavmc_client::types::{Vm, VmCreate, VmList, VmMigrate, VmRescue, VmStop, VmUsageList};
+use plasmavmc_client::types::{Vm, VmCreate, VmList, VmRescue, VmStop, VmUsageList};
 use plasmavmc_vms::app::idempotency::IdempotencyKey;
 use plasmavmc_vms::change::{Change, PowerAction};
 use plasmavmc_vms::project::usage;
@@ -172,11 +173,11 @@ pub(super) async fn reset(
 
 /// Migrate VM
 ///
-/// Moves a VM to another node, live if it is running. The root disk and its snapshots are copied; attached volumes must be shared.
+/// Moves a VM to another node, live if it is running. Its local disks and their snapshots are copied.
 #[utoipa::path(
     post, path = "/v1/projects/{project}/vms/{vm}/migrate", operation_id = "migrate_vm", tag = "vms",
     params(("project" = String, Path, description = "Name of the project"), ("vm" = String, Path, description = "Name of the VM"), KeyHeader),
-    request_body = Option<VmMigrate>,
+    request_body = Option<MigrationRequest>,
     responses((status = 202, description = "Accepted", body = Vm))
 )]
 pub(super) async fn migrate(
@@ -184,7 +185,7 @@ pub(super) async fn migrate(
     State(app): State<App>,
     Path((project, vm)): Path<(String, String)>,
     key: IdempotencyKey,
-    OptionalJson(options): OptionalJson<VmMigrate>,
+    OptionalJson(options): OptionalJson<MigrationRequest>,
 ) -> Result<(StatusCode, Json<VmDetails>), ApiError> {
     let change = Change::Migrate(options);
     let vm = dispatch::request(&app, &ctx, &project, &vm, change, &key).await?;

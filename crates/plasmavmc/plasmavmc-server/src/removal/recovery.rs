@@ -254,6 +254,9 @@ async fn plan_move(
             "another machine has taken the node's name; restore the VM there",
         ));
     }
+    if vm.warm_import().is_some() {
+        return Err(precondition("its import is unfinished").hint("delete the VM, and import it again"));
+    }
     if let Some(hold) = &vm.hold {
         return Err(
             precondition(format!("it is {}", hold.reason)).hint("repeat the removal once that has ended")

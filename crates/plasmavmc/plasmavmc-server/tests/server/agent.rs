@@ -735,6 +735,7 @@ fn update_running_config(guest: &mut Guest, assignment: &Assignment) {
     if guest.state != VmState::Running {
         guest.boot_generation = assignment.generation;
         guest.running_config = RunningConfig {
+            boot_indexes: spec.boot_indexes().into_iter().collect(),
             memory_bytes: spec.memory_bytes,
             settings_json: spec.settings_json,
             name: spec.name,

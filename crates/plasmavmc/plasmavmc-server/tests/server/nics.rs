@@ -118,7 +118,7 @@ async fn conflicting_addresses_and_invalid_nics_are_refused() {
         invalid rate limit of 1 bits per second
         invalid NIC index 8
         the VM already has a NIC 0
-        NICs 0 and 1 would be in the same network
+        NICs 0 and 1 would have the same address in one network
         VM `web` has allowed addresses in a range that would be removed
         10.77.0.0/24 overlaps the reserved range 10.77.0.0/16
         NIC 0 cannot be removed
@@ -187,9 +187,12 @@ async fn refused_creations(fixture: &Fixture) -> Vec<String> {
             json!([{"network": "back", "egress_bits_per_second": 1}]),
         ),
         ("default", json!([{"network": "back", "index": 8}])),
-        // Two NICs with one index, and a second NIC on the shared network.
+        // Two NICs with one index, and two with one address.
         ("default", json!([{"index": 0}, {"index": 0}])),
-        ("default", json!([{}])),
+        (
+            "default",
+            json!([{"index": 0, "address": "10.77.0.9"}, {"address": "10.77.0.9"}]),
+        ),
     ] {
         let result = fixture.create_vm(project, "new", nics).await;
         errors.push(result.unwrap_err().to_string());

@@ -52,6 +52,18 @@ pub(crate) fn host_info(features: &[String]) -> Option<HostInfo> {
         _ => None,
     })?;
     let words = |text: &str| text.split(' ').map(str::to_owned).collect();
+    let missing = HostFeature {
+        name: "vhost-net".to_owned(),
+        missing: Some("no such device".to_owned()),
+    };
+    // The pseudo-feature `host:NAME` stands for the host feature `NAME`.
+    let available = features
+        .iter()
+        .filter_map(|feature| feature.strip_prefix("host:"));
+    let available = available.map(|name| HostFeature {
+        name: name.to_owned(),
+        missing: None,
+    });
     Some(HostInfo {
         devices: crate::devices::host_devices(),
         qemu_version: host.qemu_version.to_owned(),
@@ -60,10 +72,7 @@ pub(crate) fn host_info(features: &[String]) -> Option<HostInfo> {
         cpu_vendor: "GenuineIntel".to_owned(),
         cpu_flags: words(host.cpu_flags),
         address_bits: Some(host.address_bits),
-        features: vec![HostFeature {
-            name: "vhost-net".to_owned(),
-            missing: Some("no such device".to_owned()),
-        }],
+        features: [missing].into_iter().chain(available).collect(),
     })
 }
 

@@ -170,6 +170,12 @@ async fn check_unassigned_vms(cluster: &Cluster, hub: Channel) {
             reported_state: VmState::Gone,
             expects_deletion: false,
         },
+        // A late report about an earlier stay says nothing about the evicted copy.
+        Case {
+            evicted_epoch: Some(reported_epoch + 1),
+            reported_state: VmState::Gone,
+            expects_deletion: true,
+        },
         // The VM was never evicted.
         Case {
             evicted_epoch: None,

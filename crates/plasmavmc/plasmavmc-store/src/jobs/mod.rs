@@ -121,6 +121,9 @@ pub enum TransferKind {
     /// The download that `hearth vm backup` makes.
     DownloadDisk,
     ImportVm,
+    /// Changes to one disk of a warm import.
+    SyncImport,
+    CutOverImport,
     ExportVm,
 }
 
@@ -203,6 +206,8 @@ impl JobRecord {
             Task::Transfer(TransferKind::UploadVolume) => ("upload_volume", "vmc.volume.upload"),
             Task::Transfer(TransferKind::DownloadVolume) => ("download_volume", "vmc.volume.download"),
             Task::Transfer(TransferKind::ImportVm) => ("import_vm", "vmc.vm.create"),
+            Task::Transfer(TransferKind::SyncImport) => ("sync_import", "vmc.vm.create"),
+            Task::Transfer(TransferKind::CutOverImport) => ("cut_over_import", "vmc.vm.create"),
             Task::Transfer(TransferKind::ExportVm) => ("export_vm", "vmc.vm.backup"),
             Task::Transfer(TransferKind::DownloadDisk) => ("download_disk", "vmc.vm.backup"),
             Task::Drain { .. } => ("drain", "vmc.node.update"),
@@ -250,6 +255,13 @@ impl JobRecord {
             Task::Transfer(TransferKind::ImportVm) => FailureMessages {
                 before_commit: "no VM was imported",
                 during_commit: "the VM was imported whole or not at all; see `hearth vm list`",
+            },
+            Task::Transfer(TransferKind::SyncImport) => {
+                return Some("the import is unfinished; the next sync or cutover continues it");
+            }
+            Task::Transfer(TransferKind::CutOverImport) => FailureMessages {
+                before_commit: "the import is unfinished",
+                during_commit: "the import may have finished; see `hearth vm show`",
             },
             Task::Transfer(
                 TransferKind::DownloadVolume | TransferKind::DownloadDisk | TransferKind::ExportVm,

@@ -28,10 +28,13 @@ pub(crate) fn publish(vm: &VmRecord) -> Result<Op, StoreError> {
     if name.addresses.is_empty() || iam_client::projects::is_placeholder(&name.project) {
         return Ok(Op::delete(name.key()));
     }
+    // In each network, the name resolves to the first NIC there.
+    let mut networks = std::collections::BTreeSet::new();
     let nics: Vec<PublishedNic> = vm
         .nics
         .secondary
         .iter()
+        .filter(|port| networks.insert(port.network_number()))
         .map(|port| PublishedNic::new(port.dns_network(), port.addresses()))
         .filter(|nic| nic.network != name.network && !nic.addresses.is_empty())
         .collect();

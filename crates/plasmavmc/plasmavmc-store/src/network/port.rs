@@ -64,6 +64,16 @@ impl VmRecord {
         self.ports().into_iter().find(|port| port.index == index)
     }
 
+    /// Returns the addresses of the VM's other NICs in the network of `port`.
+    pub fn addresses_beside(&self, port: &Port) -> BTreeSet<std::net::Ipv4Addr> {
+        let others = self.ports().into_iter().filter(|other| other.index != port.index);
+        let in_same_network = others.filter(|other| other.network_number() == port.network_number());
+        in_same_network
+            .map(|other| other.address)
+            .filter(|address| !address.is_unspecified())
+            .collect()
+    }
+
     /// Returns the ports that the guest gets at its next boot.
     pub fn desired_ports(&self) -> Vec<Port> {
         let desired = |port: Port| match self

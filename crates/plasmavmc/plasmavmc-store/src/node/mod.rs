@@ -16,6 +16,7 @@ use chainfire_client::{KeyValue, Op, Txn};
 use hearth_types::Name;
 use plasmavmc_client::container;
 use plasmavmc_client::guard;
+use plasmavmc_client::hardware::{HugePages, PINNED_CPUS_FEATURE};
 use plasmavmc_core::{Alloc, Hypervisor, NodeView, PoolState, StorageClass};
 
 use crate::db::codec::{VERSION, listings};
@@ -83,8 +84,8 @@ impl NodeSnapshot {
         }
     }
 
-    /// Returns the features that placement can require: those of the agent, the accelerator, `volumes:CLASS`
-    /// and `bridge:NETWORK`.
+    /// Returns the features that placement can require: those of the agent, the accelerator, huge pages,
+    /// pinned CPUs, `volumes:CLASS` and `bridge:NETWORK`.
     fn features(&self) -> BTreeSet<String> {
         let info = &self.info.value;
         let mut features = BTreeSet::from([info.accelerator.clone()]);
@@ -93,6 +94,14 @@ impl NodeSnapshot {
         if !features.contains(container::KERNEL_FEATURE) {
             let hypervisors = info.hypervisors.iter();
             features.extend(hypervisors.map(|name| container::node_kernel_feature(name.as_str())));
+        }
+        if let Some(host) = &info.host {
+            let dedicated = HugePages::ALL
+                .map(HugePages::feature)
+                .into_iter()
+                .chain([PINNED_CPUS_FEATURE]);
+            let available = dedicated.filter(|name| host.features.get(*name) == Some(&None));
+            features.extend(available.map(str::to_owned));
         }
         features.extend(info.storage_classes.iter().copied().map(volume_feature));
         if let Some(network) = &info.network {

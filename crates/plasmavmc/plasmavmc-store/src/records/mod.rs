@@ -41,5 +41,6 @@ pub use self::snapshot::{CloneSource, Rollback, SnapshotEntry, Snapshots};
 pub(crate) use self::vm::claimed_nodes;
 pub use self::vm::{
     InheritedIdentity, MigrationRecord, StartHold, UpdateState, VmNodeRequirements, VmPlacement, VmRecord,
+    WarmImport,
 };
 pub use self::volume::{SourceVolumeRef, VmVolume, VolumeCopy, VolumeRecord, VolumeWorkRecord};

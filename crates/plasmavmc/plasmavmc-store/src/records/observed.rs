@@ -65,6 +65,9 @@ pub struct RunningRecord {
     pub movable: bool,
     /// Whether the guest has room for more vCPUs or memory.
     pub hotplug: bool,
+    /// The boot indexes that the disks had at the start, by volume ID. The first disk has an empty ID.
+    #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
+    pub boot_indexes: std::collections::BTreeMap<String, u32>,
     /// Why a change to the running guest failed, or empty.
     pub error: String,
 }
@@ -82,6 +85,7 @@ impl From<&agent::RunningConfig> for RunningRecord {
             guest_data_revision: running.guest_data_revision,
             movable: running.movable,
             hotplug: running.hotplug,
+            boot_indexes: running.boot_indexes.clone().into_iter().collect(),
             error: running.error.clone(),
         }
     }

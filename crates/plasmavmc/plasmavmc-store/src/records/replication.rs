@@ -31,6 +31,9 @@ pub struct Replication {
     pub error: Option<String>,
     /// `None` until the first run has completed.
     pub last: Option<Replica>,
+    /// The disk data sent by the migration that turned the VM's old disks into this replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub migration_bytes: Option<u64>,
 }
 
 /// The result of the last replication run; see `ReplicaState` in the agent protocol.
@@ -98,6 +101,7 @@ impl Replication {
             created_at_ms: now_ms(),
             error: None,
             last: None,
+            migration_bytes: None,
         }
     }
 

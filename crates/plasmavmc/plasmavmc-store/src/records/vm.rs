@@ -175,6 +175,13 @@ pub struct MigrationRecord {
     /// Approximate time of the source node's last progress report.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress_at_ms: Option<i64>,
+    /// The requested bandwidth limit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_bytes_per_second: Option<u64>,
+    /// Set if the target has the VM's replica. The source prepares its disks as a replica with this ID. The
+    /// transaction that ends the migration tells the source to keep or to delete that replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reversed_replica: Option<String>,
 }
 
 impl VmRecord {
@@ -239,13 +246,38 @@ impl Record for VmRecord {}
 /// Prevents a VM from starting until a job has filled its disks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StartHold {
-    /// The ID of the job that releases the hold.
+    /// The ID of the job that releases the hold; nil for a warm import.
     pub id: Uuid,
     /// Text for error messages; completes the sentence "the VM is ...".
     pub reason: String,
     /// A stop was requested during the hold, so the job must not start the VM.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keep_stopped: bool,
+    /// Set for a warm import, whose hold lasts until its cutover.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warm_import: Option<Box<WarmImport>>,
+}
+
+impl StartHold {
+    pub fn for_warm_import(import: WarmImport) -> Self {
+        Self {
+            id: Uuid::nil(),
+            reason: "an unfinished import".to_owned(),
+            keep_stopped: false,
+            warm_import: Some(Box::new(import)),
+        }
+    }
+}
+
+/// What a warm import began with, as digests. They are empty if the VM's record was rebuilt from its node.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WarmImport {
+    /// The source's identity, its firmware and the names of its disks.
+    pub source: String,
+    /// The source's settings.
+    pub settings: String,
+    /// The user's options.
+    pub options: String,
 }
 
 /// The state that earlier updates have left in a VM's record.

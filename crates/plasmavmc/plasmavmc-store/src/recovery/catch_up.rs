@@ -22,7 +22,9 @@ use plasmavmc_core::{Desired, Holder, Resources, StorageClass, Volume};
 
 use super::ports::port_from_nic;
 use super::spec::{aborted_epoch, image_reference, power_generation};
-use crate::records::{EvictedRecord, InheritedIdentity, OperationRef, Rebuild, VmRecord, VolumeRecord};
+use crate::records::{
+    EvictedRecord, InheritedIdentity, OperationRef, Rebuild, StartHold, VmRecord, VolumeRecord, WarmImport,
+};
 use crate::time::now_ms;
 use crate::vm::migration::{group_membership_writes, migration_eviction_record};
 use crate::volume::VolumeChange;
@@ -105,6 +107,14 @@ fn catch_up_guest(after: &mut VmRecord, record: &VmRecord, spec: &VmSpec) {
     after.inherited = InheritedIdentity::from(spec);
 
     catch_up_address(after, spec);
+
+    // The cutover took place after the backup. Another one would overwrite what the guest has written since.
+    if record.warm_import().is_some() && !spec.unfinished_import {
+        after.hold = None;
+    }
+    if record.warm_import().is_none() && spec.unfinished_import {
+        after.hold = Some(StartHold::for_warm_import(WarmImport::default()));
+    }
 
     let runs_as_ha_guest = spec.movable;
     if record.ha && !runs_as_ha_guest {

@@ -180,9 +180,7 @@ impl Store {
                 (None, None) => true,
                 _ => false,
             };
-            let is_in_primary_network = port.network_number() == vm.network_number();
-            let mut is_usable =
-                has_same_network && !is_in_primary_network && self.can_claim_port(vm, &port).await?;
+            let mut is_usable = has_same_network && self.can_claim_port(vm, &port).await?;
             for name in &port.security_groups {
                 if self.security_group(project, name).await?.is_none() {
                     is_usable = false;

@@ -15,8 +15,8 @@ use crate::db::codec::VERSION;
 use crate::keys::NO_PROJECT;
 use crate::node::devices;
 use crate::records::{
-    ContainerRecord, DiskState, ImageReference, MicroVm, Nics, Snapshots, UpdateState, VmNodeRequirements,
-    VmPlacement, VmRecord, VmVolume,
+    ContainerRecord, DiskState, ImageReference, MicroVm, Nics, Snapshots, StartHold, UpdateState,
+    VmNodeRequirements, VmPlacement, VmRecord, VmVolume, WarmImport,
 };
 use crate::time::created_at_ms;
 
@@ -119,7 +119,9 @@ pub fn vm_record(assignment: &Assignment, node: &Name) -> Option<VmRecord> {
         migration: None,
         aborted_epoch: aborted_epoch(assignment),
         snapshots: Snapshots::default().recover_from_plan(assignment.snapshots.as_ref()),
-        hold: None,
+        hold: spec
+            .unfinished_import
+            .then(|| StartHold::for_warm_import(WarmImport::default())),
         disks: DiskState {
             files: assignment
                 .disks

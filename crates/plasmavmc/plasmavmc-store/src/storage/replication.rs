@@ -12,7 +12,7 @@ use plasmavmc_client::trash::ROOT_FILE;
 use plasmavmc_core::storage::Location;
 
 use super::{MAX_ERROR_CHARS, Task, TaskRecord, key, put, tasks_of};
-use crate::records::{DiskState, Promotion, Replication, VmRecord, VolumeCopy, vm_rewrite};
+use crate::records::{DiskState, MigrationRecord, Promotion, Replication, VmRecord, VolumeCopy, vm_rewrite};
 use crate::time::now_ms;
 use crate::vm::VmView;
 use crate::{Store, StoreError, Stored, WriteSet, encode, keys, unchanged};
@@ -37,7 +37,24 @@ impl Replication {
     }
 }
 
+impl MigrationRecord {
+    /// Returns the operation that tells the source to delete the replica that it may have prepared.
+    pub(crate) fn delete_reversed_replica_op(&self, source: &Name) -> Result<Option<Op>, StoreError> {
+        let id = self.reversed_replica.as_ref();
+        id.map(|id| put(source.as_str(), id, Task::DeleteReplica))
+            .transpose()
+    }
+}
+
 impl VmRecord {
+    /// Returns the node to which the VM is replicated.
+    pub fn replica_node(&self) -> Option<&Name> {
+        self.disks
+            .replication
+            .as_ref()
+            .map(|replication| &replication.node)
+    }
+
     /// Returns the VM's replication if the VM can boot from the replica.
     pub fn bootable_replica(&self) -> Option<&Replication> {
         let replication = self.disks.replication.as_deref()?;
@@ -74,16 +91,45 @@ impl VmRecord {
             .chain(root)
     }
 
-    /// Updates the replication after a migration from `from`. If the VM has moved to its replica's node, the
-    /// direction is reversed.
+    /// Updates the replication after the VM has left `from`. If it has moved to its replica's node, the direction is
+    /// reversed. The new replica counts only once its node has reported it.
     pub(crate) fn redirect_replication(&mut self, from: &Name) -> Result<Vec<Op>, StoreError> {
+        self.redirect_replication_with(|interval_s| Replication::new(from.clone(), interval_s))
+    }
+
+    /// Like [`Self::redirect_replication`], but has `from` keep or delete the replica that `migration` has prepared
+    /// there. `sent_bytes` is the disk data that the migration has sent.
+    pub(crate) fn redirect_replication_after(
+        &mut self,
+        migration: &MigrationRecord,
+        from: &Name,
+        sent_bytes: u64,
+    ) -> Result<Vec<Op>, StoreError> {
+        // The replication may have been deleted or pointed elsewhere during the migration.
+        let is_reversed = self.replica_node() == Some(&migration.to);
+        let Some(id) = migration.reversed_replica.as_ref().filter(|_| is_reversed) else {
+            let mut writes = self.redirect_replication(from)?;
+            writes.extend(migration.delete_reversed_replica_op(from)?);
+            return Ok(writes);
+        };
+        self.redirect_replication_with(|interval_s| Replication {
+            id: id.clone(),
+            migration_bytes: Some(sent_bytes),
+            ..Replication::new(from.clone(), interval_s)
+        })
+    }
+
+    fn redirect_replication_with(
+        &mut self,
+        reversed: impl FnOnce(u32) -> Replication,
+    ) -> Result<Vec<Op>, StoreError> {
         let Some(mut replication) = self.disks.replication.take() else {
             return Ok(Vec::new());
         };
         let mut writes = Vec::new();
         if replication.node == self.placement.node {
             writes.push(replication.delete_replica_op()?);
-            *replication = Replication::new(from.clone(), replication.interval_s);
+            *replication = reversed(replication.interval_s);
         }
         writes.push(replication.keep_replica_op(self)?);
         self.disks.replication = Some(replication);

@@ -10,7 +10,7 @@ use plasmavmc_core::Desired;
 use plasmavmc_core::admission::Activity;
 use uuid::Uuid;
 
-use crate::records::VmRecord;
+use crate::records::{VmRecord, WarmImport};
 
 /// An unfinished activity that may block other requests.
 #[derive(Clone, Debug)]
@@ -21,7 +21,13 @@ pub struct OngoingActivity {
     pub operation: Option<Uuid>,
     /// A description for users, such as "VM `web` is migrating".
     pub message: String,
+    /// What the user can do, if waiting does not end the activity.
+    pub advice: Option<&'static str>,
 }
+
+/// How a user ends a warm import.
+pub const WARM_IMPORT_ADVICE: &str =
+    "shut its source down and run `hearth vm import --cutover`, or delete the VM";
 
 impl OngoingActivity {
     pub fn new(subject: &str, activity: Activity, operation: Option<Uuid>) -> Self {
@@ -30,11 +36,15 @@ impl OngoingActivity {
             is_queued: false,
             operation,
             message: format!("{subject} is {}", activity.describe()),
+            advice: None,
         }
     }
 
     /// Returns the error for a request that this activity blocks.
     pub fn error(&self, kind: ErrorKind) -> ApiError {
+        if let Some(advice) = self.advice {
+            return ApiError::new(kind, &self.message).hint(advice);
+        }
         let advice = match self.activity {
             Activity::Delete | Activity::DeleteVolume => "create a new one after the deletion has finished",
             _ => "try again when that has finished",
@@ -59,6 +69,7 @@ impl VmRecord {
         if let Some(hold) = &self.hold {
             activities.push(OngoingActivity {
                 message: format!("{subject} is {}", hold.reason),
+                advice: hold.warm_import.is_some().then_some(WARM_IMPORT_ADVICE),
                 ..ongoing(Activity::Hold, None)
             });
         }
@@ -102,6 +113,16 @@ impl VmRecord {
             }
         }
         activities
+    }
+
+    /// Returns the VM's unfinished warm import.
+    pub fn warm_import(&self) -> Option<&WarmImport> {
+        self.hold.as_ref()?.warm_import.as_deref()
+    }
+
+    /// Releases a hold whose job is gone. A warm import keeps its hold, because its disks are incomplete.
+    pub fn release_hold_of_job(&mut self) {
+        self.hold.take_if(|hold| hold.warm_import.is_none());
     }
 
     /// Tells the job that holds the VM not to start it afterwards.

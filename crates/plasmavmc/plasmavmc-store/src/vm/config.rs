@@ -2,9 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use plasmavmc_client::hardware::PINNED_CPUS_FEATURE;
 use plasmavmc_client::settings::{VmConfig, VmSettings};
 use plasmavmc_client::types::VmCreate;
 use plasmavmc_core::Desired;
+use plasmavmc_core::pci::Chipset;
 
 use crate::records::{ImageReference, VmRecord};
 
@@ -19,10 +21,28 @@ pub fn required_features(settings: &VmSettings) -> BTreeSet<String> {
     if settings.tpm == Some(true) {
         features.insert("tpm".to_owned());
     }
+    features.extend(settings.huge_pages.map(|size| size.feature().to_owned()));
+    if settings.pinned_cpus {
+        features.insert(PINNED_CPUS_FEATURE.to_owned());
+    }
     features
 }
 
+pub fn chipset(settings: &VmSettings) -> Chipset {
+    if settings.is_i440fx() {
+        Chipset::I440fx
+    } else {
+        Chipset::Q35
+    }
+}
+
 impl VmRecord {
+    /// Returns the machine type that the guest last ran with, unless the VM has got another chipset since.
+    pub fn last_machine_type(&self) -> Option<&str> {
+        let pinned = self.pinned_machine_type.as_deref();
+        pinned.filter(|name| chipset(&self.settings).has_machine_type(name))
+    }
+
     /// Returns the name of the VM's image, or an empty string if it has none.
     pub fn image_name(&self) -> String {
         self.image

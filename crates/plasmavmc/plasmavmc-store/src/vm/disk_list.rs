@@ -32,6 +32,15 @@ impl VmRecord {
         (1..).zip(self.volumes.iter().filter(|volume| !volume.boot))
     }
 
+    /// Returns the ID and boot index of each disk, in the order of the list. The first disk has an empty ID.
+    pub fn boot_indexes(&self) -> impl Iterator<Item = (String, Option<u8>)> {
+        let further = self
+            .further_disks()
+            .map(|(position, volume)| (position, volume.id.to_string()));
+        let all = [(0, String::new())].into_iter().chain(further);
+        all.map(|(position, id)| (id, self.options_of_disk(position).boot_index))
+    }
+
     pub fn options_of_disk(&self, position: usize) -> DiskOptions {
         self.disk_options.get(position).copied().unwrap_or_default()
     }

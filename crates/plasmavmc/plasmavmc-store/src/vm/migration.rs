@@ -304,7 +304,7 @@ impl Store {
             .map(|copy| copy.volume)
             .take(report.copied_volumes)
             .collect();
-        let replication_ops = after.redirect_replication(from)?;
+        let replication_ops = after.redirect_replication_after(&migration, from, report.disk_bytes)?;
         // Without a trash item, the originals of the copied volumes are destroyed.
         let trash_item = None;
         let Some(volume_writes) = self
@@ -348,7 +348,7 @@ impl Store {
         ];
         let alloc_revision = revision_of(alloc.as_ref());
         if let Some(alloc) = alloc {
-            writes.push(release_claims_op(&alloc_key, alloc.value, before.id, &migration)?);
+            writes.push(release_claims_op(from, alloc.value, &after, &migration)?);
         }
 
         let txn = Txn::new()
@@ -420,9 +420,10 @@ impl Store {
         for copy in &migration.volumes {
             writes.push(copy.clone().discard(to.as_str(), trash_item)?);
         }
+        writes.extend(migration.delete_reversed_replica_op(from)?);
         let alloc_revision = revision_of(alloc.as_ref());
         if let Some(alloc) = alloc {
-            writes.push(release_claims_op(&alloc_key, alloc.value, before.id, &migration)?);
+            writes.push(release_claims_op(to, alloc.value, &after, &migration)?);
         }
 
         let txn = Txn::new()
@@ -451,18 +452,24 @@ impl Store {
     }
 }
 
-/// Returns the write that releases one node's claims for the VM and the volumes that migrate with it.
+/// Returns the write that releases one node's claims for the VM and the volumes that migrate with it. A node
+/// that has the VM's replica keeps the claims for that.
 fn release_claims_op(
-    alloc_key: &str,
+    node: &Name,
     mut claims: AllocRecord,
-    vm: VmId,
+    vm: &VmRecord,
     migration: &MigrationRecord,
 ) -> Result<Op, StoreError> {
-    claims.alloc.release(vm);
+    claims.alloc.release(vm.id);
     for copy in &migration.volumes {
         claims.alloc.release_volume(copy.volume);
     }
-    alloc_op(alloc_key, &claims)
+    if vm.replica_node() == Some(node) {
+        for (pool, id, bytes) in vm.replica_claims() {
+            claims.alloc.set_volume(pool, id, bytes);
+        }
+    }
+    alloc_op(&keys::node_alloc(node), &claims)
 }
 
 /// Returns the target's assignment: the VM's usual one, in the migration's epoch.

@@ -62,7 +62,7 @@ impl AdoptionPlan<'_> {
         config: &PlasmaConfig,
     ) -> Result<(Uuid, Name), ApiError> {
         let mut vm = match &item.vm {
-            Some(old) => Some(self.restored_vm(item, old, requested_name.take()).await?),
+            Some(old) => Some(self.restored_vm(item, old, requested_name.take(), config).await?),
             None => None,
         };
 
@@ -138,6 +138,7 @@ impl AdoptionPlan<'_> {
         item: &TrashRecord,
         old: &VmRecord,
         name: Option<Name>,
+        config: &PlasmaConfig,
     ) -> Result<Box<VmRecord>, ApiError> {
         let forced = false;
         let stop = DesiredState::power_change(old, Desired::Stopped, forced);
@@ -175,6 +176,11 @@ impl AdoptionPlan<'_> {
         let replaced_item_id = Uuid::now_v7();
         vm.disks.restore = Some(trash_source(item, old.id.as_uuid(), replaced_item_id));
         self.reset_runtime_state(&mut vm);
+        if crate::vm::dedicated::clear_unless_allowed(config, &mut vm) {
+            self.notes.push(
+                "it no longer has huge pages or pinned vCPUs, which the project may not use".to_owned(),
+            );
+        }
 
         self.admit_vm(&vm).await?;
         // Snapshots use volume space, but do not count as volumes.
@@ -194,7 +200,7 @@ impl AdoptionPlan<'_> {
         vm.operation = None;
         vm.idempotency_key = None;
         vm.migration = None;
-        vm.hold = None;
+        vm.release_hold_of_job();
         vm.rescue = None;
         vm.expires_at_ms = None;
         vm.updates.charged = None;
@@ -419,7 +425,8 @@ impl AdoptionPlan<'_> {
                 port.network = Some(network);
             }
 
-            let taken = self.store.taken_addresses(port.network_number()).await?;
+            let mut taken = self.store.taken_addresses(port.network_number()).await?;
+            taken.extend(vm.addresses_beside(&port));
             if taken.contains(&port.address)
                 && let Some(free) = replacement_address(&port, subnet, &taken)
             {

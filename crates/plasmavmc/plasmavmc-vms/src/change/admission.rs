@@ -42,6 +42,7 @@ pub(crate) fn activity_of(job: &JobRecord) -> Option<Activity> {
         | Task::Transfer(TransferKind::DownloadVolume | TransferKind::DownloadDisk) => Some(Activity::Export),
         Task::Transfer(TransferKind::ExportVm) => Some(Activity::Export),
         Task::Transfer(TransferKind::ImportVm) => Some(Activity::Provision),
+        Task::Transfer(TransferKind::SyncImport | TransferKind::CutOverImport) => Some(Activity::Sync),
         Task::Transfer(TransferKind::UploadVolume) => Some(Activity::Import),
         Task::Restore(task) if matches!(task.purpose, Purpose::InPlace { .. }) => Some(Activity::Restore),
         Task::Restore(_) | Task::ClusterRestore { .. } => Some(Activity::Provision),
@@ -280,6 +281,7 @@ impl Admission {
                 activity: Activity::Move,
                 is_queued: false,
                 operation: None,
+                advice: None,
                 message: format!("the volume must first move to node {node}"),
             });
         }
@@ -292,6 +294,7 @@ impl Admission {
             activity: Activity::Move,
             is_queued: false,
             operation: None,
+            advice: None,
             message: "the new root disk must first be prepared".to_owned(),
         });
     }

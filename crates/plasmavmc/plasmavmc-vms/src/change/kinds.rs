@@ -2,12 +2,13 @@
 //! *subject* is the VM, the volume, or both, that a request acts on.
 
 use hearth_service::error::ApiError;
+use plasmavmc_client::migration::MigrationRequest;
 use plasmavmc_client::nics::{NicCreate, NicUpdate};
 use plasmavmc_client::replication::ReplicationSettings;
 use plasmavmc_client::snapshots::{VmClone, VmSnapshotCreate};
 use plasmavmc_client::storage::{DiskMove, VolumeConfig};
 use plasmavmc_client::trash::TrashRestore;
-use plasmavmc_client::types::{VmMigrate, VmRescue, VmStop};
+use plasmavmc_client::types::{VmRescue, VmStop};
 use plasmavmc_client::update::{VmReboot, VmRebuild, VmUpdate};
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +30,7 @@ pub enum Change {
         image: Option<String>,
     },
     Nic(Box<NicChange>),
-    Migrate(VmMigrate),
+    Migrate(MigrationRequest),
     CreateSnapshot(VmSnapshotCreate),
     DeleteSnapshot(String),
     Rollback(String),

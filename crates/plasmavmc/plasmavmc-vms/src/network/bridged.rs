@@ -173,14 +173,20 @@ pub(crate) fn check_addresses(port: &Port, bridge: &VmBridge) -> Result<(), ApiE
 }
 
 /// Assigns a MAC address to a port that has none, and an IP address unless the LAN's DHCP server assigns it.
-pub(crate) async fn assign(scope: &Scope<'_>, port: &mut Port, bridge: &VmBridge) -> Result<(), ApiError> {
+/// `taken` are addresses to avoid besides the claimed ones.
+pub(crate) async fn assign(
+    scope: &Scope<'_>,
+    port: &mut Port,
+    bridge: &VmBridge,
+    mut taken: std::collections::BTreeSet<std::net::Ipv4Addr>,
+) -> Result<(), ApiError> {
     port.options
         .mac
         .get_or_insert_with(|| MacAddress::bridged(rand::random()));
     if port.address.is_unspecified()
         && let Some(range) = &bridge.addresses
     {
-        let mut taken = scope.store.taken_addresses(port.network_number()).await?;
+        taken.extend(scope.store.taken_addresses(port.network_number()).await?);
         taken.extend(port.virtual_ips());
         port.address = range.choose(&taken, rand::random()).ok_or_else(|| {
             ApiError::new(

@@ -2,8 +2,10 @@
 //!
 //! NIC 0 is the primary NIC. A NIC's *allowed addresses* are those that the guest may use besides its own.
 
+use feature_tables::tables::plasmavmc::CHIPSETS_AND_NIC_DEVICES;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::VmId;
+use plasmavmc_client::nic_device::NicDevice;
 use plasmavmc_client::nics::NicCreate;
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_store::network::port_claims::{Claims, claims_of};
@@ -102,13 +104,15 @@ pub async fn adapt_restored(
         restored.network.clone_from(network);
         restored.trunk_vlans = Vec::new();
         restored.unfiltered = false;
-        // Two NICs of one VM cannot be in the same network.
-        let rejection = if index > 0 && restored.network == *primary_network {
+        // NIC 0 falls back to the shared network if its own is missing.
+        let joins_primary = index > 0 && restored.network == *primary_network;
+        let rejection = if joins_primary && !scope.allows(&CHIPSETS_AND_NIC_DEVICES).await? {
             Some("NIC 0 is in its network now".to_owned())
         } else {
             rejection_reason(app, scope, &restored).await?
         };
         if let Some(reason) = rejection {
+            config.settings.set_nic_device(NicDevice::new(index));
             warnings.push(format!(
                 "NIC {index} is not restored: {reason}; add it with `hearth vm nic add`"
             ));

@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
 
+use feature_tables::tables::plasmavmc::CHIPSETS_AND_NIC_DEVICES;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
 use plasmavmc_client::nics::{self, NicCreate};
@@ -144,7 +145,7 @@ pub(crate) fn free_index(requested: Option<u8>, used: &BTreeSet<u8>) -> Result<u
 }
 
 /// Returns all NICs of a new VM with their indexes, starting with NIC 0.
-fn indexed_nics(config: &VmConfig) -> Result<Vec<(u8, NicCreate)>, ApiError> {
+pub(crate) fn indexed_nics(config: &VmConfig) -> Result<Vec<(u8, NicCreate)>, ApiError> {
     let mut used = BTreeSet::new();
     // Reserve the explicit indexes first.
     for index in config.nics.iter().filter_map(|nic| nic.index) {
@@ -192,6 +193,7 @@ impl PortsDraft {
             draft.add(app, scope, index, &request).await?;
         }
         check_compatible(&draft.ports)?;
+        require_support(scope, &draft.ports).await?;
         Ok(draft)
     }
 
@@ -243,8 +245,13 @@ impl PortsDraft {
         scope: &Scope<'_>,
         vm: &mut VmRecord,
     ) -> Result<WriteSet, ApiError> {
-        for mut port in self.ports {
-            assign_addresses(app, scope, &mut port, vm.placement.network_mode).await?;
+        for (position, port) in self.ports.iter().enumerate() {
+            let mut port = port.clone();
+            // The claims of these ports are not committed yet.
+            let mut siblings = vm.ports();
+            siblings.retain(|sibling| sibling.index != port.index);
+            siblings.extend_from_slice(&self.ports[position + 1..]);
+            assign_addresses(app, scope, &mut port, &siblings, vm.placement.network_mode).await?;
             vm.set_port(port);
         }
         restore_nics(app, scope, vm, &self.saved).await?;
@@ -285,17 +292,24 @@ impl PortsDraft {
     }
 }
 
-/// Gives a port the addresses that the user has not chosen.
+/// Gives a port the addresses that the user has not chosen. `siblings` are the other ports of its VM.
 pub(super) async fn assign_addresses(
     app: &App,
     scope: &Scope<'_>,
     port: &mut Port,
+    siblings: &[Port],
     mode: NetworkMode,
 ) -> Result<(), ApiError> {
+    let in_same_network = siblings
+        .iter()
+        .filter(|sibling| sibling.network_number() == port.network_number());
+    let taken = BTreeSet::from_iter(
+        in_same_network.flat_map(|sibling| sibling.virtual_ips().chain([sibling.address])),
+    );
     if let Some(bridge) = port.bridge().cloned() {
-        bridged::assign(scope, port, &bridge).await?;
+        bridged::assign(scope, port, &bridge, taken).await?;
     } else if port.address.is_unspecified() {
-        port.address = free_address(app, scope, port, mode).await?;
+        port.address = free_address(app, scope, port, taken, mode).await?;
     }
     let shared_ipv6 = match mode {
         NetworkMode::Routed => app.config().routed_network6,
@@ -311,11 +325,12 @@ async fn free_address(
     app: &App,
     scope: &Scope<'_>,
     port: &Port,
+    mut taken: BTreeSet<Ipv4Addr>,
     mode: NetworkMode,
 ) -> Result<Ipv4Addr, ApiError> {
     let network_number = port.network_number();
     let subnet = port.network.as_ref().map(|network| network.subnet);
-    let mut taken: BTreeSet<Ipv4Addr> = port.virtual_ips().collect();
+    taken.extend(port.virtual_ips());
     taken.extend(port.network.as_ref().map(VmNetwork::gateway));
     for _ in 0..RANDOM_ADDRESS_ATTEMPTS {
         let address = choose_address(app, subnet, mode, &taken)?;
@@ -409,8 +424,33 @@ pub fn check_addresses(app: &App, port: &Port) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Checks that the ports of one VM use different networks and MAC addresses, and stay within the limit of
-/// allowed addresses.
+/// Fails if several ports are in one network before the cluster's feature level allows that.
+pub(crate) async fn require_support(scope: &Scope<'_>, ports: &[Port]) -> Result<(), ApiError> {
+    let networks = BTreeSet::from_iter(ports.iter().map(Port::network_number));
+    if networks.len() < ports.len() {
+        scope.require(&CHIPSETS_AND_NIC_DEVICES).await?;
+    }
+    Ok(())
+}
+
+/// Whether two ports in one network would both receive the traffic for an address.
+fn share_an_address(port: &Port, other: &Port) -> bool {
+    let ranges = |port: &Port| {
+        let own = Some(port.address).filter(|address| !address.is_unspecified());
+        let allowed = port.options.allowed.iter().map(|allowed| allowed.range);
+        Vec::from_iter(allowed.chain(own.map(AddressRange::from)))
+    };
+    let other_ranges = ranges(other);
+    let overlaps = |range: &AddressRange| other_ranges.iter().any(|other| other.overlaps(*range));
+    let has_same_ipv6 = port
+        .options
+        .bridged
+        .static_ipv6
+        .is_some_and(|address| other.ipv6() == Some(address));
+    has_same_ipv6 || ranges(port).iter().any(overlaps)
+}
+
+/// Checks that the ports of one VM use different addresses, and stay within the limit of allowed addresses.
 pub(crate) fn check_compatible(ports: &[Port]) -> Result<(), ApiError> {
     let allowed_count: usize = ports.iter().map(|port| port.options.allowed.len()).sum();
     if allowed_count > MAX_ALLOWED_ADDRESSES {
@@ -419,9 +459,11 @@ pub(crate) fn check_compatible(ports: &[Port]) -> Result<(), ApiError> {
     for (position, port) in ports.iter().enumerate() {
         for other in ports.iter().take(position) {
             let pair = format!("NICs {} and {}", other.index, port.index);
-            if other.network_number() == port.network_number() {
-                return Err(invalid(format!("{pair} would be in the same network"))
-                    .hint("give each NIC another network; for more addresses, use allowed addresses"));
+            if other.network_number() == port.network_number() && share_an_address(port, other) {
+                return Err(
+                    invalid(format!("{pair} would have the same address in one network"))
+                        .hint("give each NIC addresses of its own"),
+                );
             }
             let has_stored_mac = port.options.mac.is_some() || other.options.mac.is_some();
             if has_stored_mac && other.mac() == port.mac() {

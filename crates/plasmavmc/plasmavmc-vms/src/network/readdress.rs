@@ -65,7 +65,9 @@ pub(crate) async fn apply(
     }
     // An address that looks free may be in use on a node that has not reported its VMs yet.
     scope.store.check_all_reported().await?;
-    draft::assign_addresses(app, scope, &mut port, mode).await?;
+    let mut siblings = vm.desired_ports();
+    siblings.retain(|sibling| sibling.index != port.index);
+    draft::assign_addresses(app, scope, &mut port, &siblings, mode).await?;
     if keeps_mac && port.bridge().is_none() {
         keep_mac(scope, vm, &mut port, old.mac()).await?;
     }

@@ -28,6 +28,7 @@ pub async fn restore_nics(
         if let Some(address) = saved.address
             && address != port.address
             && !port.options.bridged.static_ipv4
+            && !vm.addresses_beside(&port).contains(&address)
             && let Some(candidate) = with_address(app, &port, mode, address)
             && scope.store.can_claim_port(vm, &candidate).await?
         {

@@ -7,6 +7,7 @@ use plasmavmc_store::Store;
 use plasmavmc_store::node::NodeSnapshot;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::vm::VmView;
+use plasmavmc_store::vm::config::chipset;
 
 use crate::App;
 
@@ -60,7 +61,8 @@ pub async fn resolve_aliases(store: &Store, settings: &mut VmSettings) -> Result
         settings.cpu_model = Some(model.to_owned());
     }
     if wants_latest {
-        let name = platform::latest_machine_type(&hosts).ok_or_else(|| none_in_common("machine type"))?;
+        let name = platform::latest_machine_type(&hosts, chipset(settings))
+            .ok_or_else(|| none_in_common("machine type"))?;
         settings.machine_type = Some(name.to_owned());
     }
     Ok(())
@@ -111,11 +113,7 @@ pub(crate) fn check_change(before: &VmRecord, after: &VmRecord, node: &NodeSnaps
 
 /// Returns the machine type that the user has set, or else the one that the guest last ran with.
 pub(crate) fn machine_type(vm: &VmRecord) -> Option<&str> {
-    vm.settings
-        .machine_type
-        .as_ref()
-        .or(vm.pinned_machine_type.as_ref())
-        .map(String::as_str)
+    vm.settings.machine_type.as_deref().or(vm.last_machine_type())
 }
 
 pub(crate) fn running_platform(view: &VmView) -> Option<&GuestPlatform> {

@@ -76,6 +76,7 @@ async fn build_clone_records(
     // The passthrough devices stay with the source.
     config.settings.devices.clear();
     let valid = validate::clone(app, &config)?;
+    super::dedicated::admit(app, scope, &config.settings).await?;
 
     let placement = VmPlacement {
         // The epoch counts a VM's placements, and this is the clone's first.

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
-use plasmavmc_client::types::VmMigrate;
+use plasmavmc_client::migration::MigrationRequest;
 use plasmavmc_core::admission::Activity;
 use plasmavmc_core::{GroupRule, OperationKind};
 use plasmavmc_store::records::{GroupRecord, VmRecord};
@@ -138,7 +138,7 @@ async fn required_migration(
     view: &VmView,
     new: &VmRecord,
     joined: &[&GroupRecord],
-) -> Result<Option<VmMigrate>, ApiError> {
+) -> Result<Option<MigrationRequest>, ApiError> {
     let node = &new.placement.node;
     if let Some(violation) = strict_violation(cx.scope, &view.record.value, new, joined).await? {
         cx.authorize("vmc.vm.start")?;
@@ -153,7 +153,7 @@ async fn required_migration(
             }
         })?;
         // The node is chosen again when the migration starts, because other VMs may move first.
-        return Ok(Some(VmMigrate::default()));
+        return Ok(Some(MigrationRequest::default()));
     }
 
     // A soft group moves the VM only to a node that satisfies it, and only for a caller who may migrate.
@@ -162,8 +162,10 @@ async fn required_migration(
         return Ok(None);
     }
     let target = choose_target(cx, view, new).await.ok().flatten();
-    Ok(target.filter(satisfies_all).map(|target| VmMigrate {
-        to: Some(target.to_string()),
+    Ok(target.filter(satisfies_all).map(|target| {
+        let mut request = MigrationRequest::default();
+        request.to = Some(target.to_string());
+        request
     }))
 }
 
@@ -212,7 +214,7 @@ async fn missing_new_label(
 async fn choose_target(cx: &Context<'_>, view: &VmView, new: &VmRecord) -> Result<Option<Name>, ApiError> {
     let mut changed = view.clone();
     changed.record.value.clone_from(new);
-    let planned = migrate::plan(cx, &changed, &VmMigrate::default()).await?;
+    let planned = migrate::plan(cx, &changed, &MigrationRequest::default()).await?;
     Ok(planned
         .vm
         .and_then(|vm| vm.migration)

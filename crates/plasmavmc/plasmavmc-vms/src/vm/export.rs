@@ -13,12 +13,14 @@ use futures::StreamExt;
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::hardware::{DiskBus, GuestOs, NicModel};
+use plasmavmc_client::settings::VmSettings;
 use plasmavmc_client::sparse::Encoder;
+use plasmavmc_core::pci::Chipset;
 use plasmavmc_hub::images::{StagedUpload, run_blocking};
 use plasmavmc_hub::transfer::{Export, ExportOptions, Extent, Item};
-use plasmavmc_image::vm::{Bus, Description, Disk, Model, Nic, OvaWriter};
+use plasmavmc_image::vm::{Bus, Description, Disk, DiskOptions, Model, Nic, NicOptions, OvaWriter};
 use plasmavmc_store::jobs::{Task, TransferKind};
-use plasmavmc_store::records::VmRecord;
+use plasmavmc_store::records::{Port, VmRecord};
 use tokio_util::io::ReaderStream;
 
 use super::import::plan::{BUSES, MODELS, SHARED_NETWORK};
@@ -212,11 +214,11 @@ fn is_uefi_variables(item: &Item, description: &Description) -> bool {
     description.uefi && *item == uefi_variables(description.secure_boot)
 }
 
-/// Translates a VM's NIC model setting for its description. The default is virtio.
-fn described_model(nic_model: Option<NicModel>) -> Model {
+/// Translates a NIC's model for the description.
+fn described_model(nic_model: NicModel) -> Model {
     MODELS
         .iter()
-        .find(|(_, setting)| Some(*setting) == nic_model)
+        .find(|(_, setting)| *setting == nic_model)
         .map_or(Model::Virtio, |(model, _)| *model)
 }
 
@@ -228,18 +230,37 @@ fn described_bus(disk_bus: DiskBus) -> Bus {
         .map_or(Bus::Virtio, |(bus, _)| *bus)
 }
 
+fn described_disk_options(record: &VmRecord, position: usize) -> DiskOptions {
+    let options = record.options_of_disk(position);
+    DiskOptions {
+        boot_index: options.boot_index,
+        max_iops: options.max_iops,
+        max_bytes_per_second: options.max_bytes_per_second,
+    }
+}
+
+fn described_nic_options(settings: &VmSettings, port: &Port) -> NicOptions {
+    let device = settings.nic_device(port.index);
+    NicOptions {
+        mtu: port.options.mtu,
+        ingress_bits_per_second: port.options.ingress_bits_per_second,
+        egress_bits_per_second: port.options.egress_bits_per_second,
+        pci_address: device.pci_address.and_then(|address| address.parse().ok()),
+        boot_index: device.boot_index,
+    }
+}
+
 /// Describes the VM's hardware and exported disks for the importing side.
 fn describe(record: &VmRecord, export: &Export) -> Description {
     let settings = &record.settings;
-    let model = described_model(settings.nic_model);
     let nics = record.ports().into_iter().map(|port| Nic {
         name: format!("nic{}", port.index + 1),
-        model,
+        model: described_model(settings.model_of_nic(port.index)),
+        options: described_nic_options(settings, &port),
         mac: Some(port.mac().to_string()),
         network: port
             .network
             .map_or_else(|| SHARED_NETWORK.to_owned(), |network| network.name.to_string()),
-        options: Default::default(),
     });
     let mut description = Description {
         name: record.name.to_string(),
@@ -253,6 +274,9 @@ fn describe(record: &VmRecord, export: &Export) -> Description {
         nics: nics.collect(),
         ..Description::default()
     };
+
+    // Released clients refuse a description with options, so the default is left out.
+    description.options.chipset = settings.is_i440fx().then_some(Chipset::I440fx);
 
     let mut volume_position = 0;
     for info in &export.items {
@@ -275,7 +299,7 @@ fn describe(record: &VmRecord, export: &Export) -> Description {
             bus: described_bus(settings.bus_of_disk(position)),
             serial,
             size_bytes: info.size_bytes,
-            options: Default::default(),
+            options: described_disk_options(record, position),
         });
     }
 

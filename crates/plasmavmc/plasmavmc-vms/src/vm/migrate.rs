@@ -12,9 +12,10 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use chainfire_client::Compare;
+use feature_tables::tables::plasmavmc::{MIGRATION_BANDWIDTH, REPLICA_MIGRATIONS};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, ProjectId};
-use plasmavmc_client::types::VmMigrate;
+use plasmavmc_client::migration::{MIN_BYTES_PER_SECOND, MigrationRequest};
 use plasmavmc_core::admission::{Activity, Verdict, admit};
 use plasmavmc_core::storage::Location;
 use plasmavmc_core::{
@@ -44,11 +45,27 @@ use crate::placement::{devices, no_target_error, placement_of, platform, pools};
 
 /// Plans a VM's migration to another node. The migration is live if the VM is running. If a matching
 /// migration is already in progress, the response refers to it.
-pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmMigrate) -> Result<PlannedChange, ApiError> {
+pub async fn plan(
+    cx: &Context<'_>,
+    before: &VmView,
+    request: &MigrationRequest,
+) -> Result<PlannedChange, ApiError> {
     let vm = &before.record.value;
     let requested_node = request.to.as_deref().map(node_name).transpose()?;
+    if let Some(limit) = request.bytes_per_second {
+        if limit < MIN_BYTES_PER_SECOND {
+            let message = format!(
+                "a bandwidth of {limit} bytes per second is too low, because the guest's writes could time out"
+            );
+            return Err(invalid(message).hint("use at least 16MiB"));
+        }
+        cx.scope.require(&MIGRATION_BANDWIDTH).await?;
+    }
     if let Some(migration) = &vm.migration
         && requested_node.as_ref().is_none_or(|node| *node == migration.to)
+        && request
+            .bytes_per_second
+            .is_none_or(|limit| Some(limit) == migration.max_bytes_per_second)
     {
         let mut reported_vm = vm.clone();
         reported_vm.operation = Some(OperationRef {
@@ -64,7 +81,13 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmMigrate) -> Res
         actor: cx.actor,
     };
     let planned = migrator
-        .plan(cx.id, before, &source, requested_node.as_ref())
+        .plan(
+            cx.id,
+            before,
+            &source,
+            requested_node.as_ref(),
+            request.bytes_per_second,
+        )
         .await?;
     Ok(PlannedChange {
         response: cx.vm_response(before, planned.vm.as_ref().unwrap_or(vm)),
@@ -198,7 +221,10 @@ impl Migrator<'_> {
             return Ok(false);
         }
         guards.extend(admission.guards.into_iter().chain(jobs.guards));
-        let planned = self.plan(Uuid::now_v7(), before, source, requested_node).await?;
+        let no_bandwidth_limit = None;
+        let planned = self
+            .plan(Uuid::now_v7(), before, source, requested_node, no_bandwidth_limit)
+            .await?;
         planned
             .commit(self.store, &subject, WriteSet::from_guards(guards))
             .await
@@ -212,6 +238,7 @@ impl Migrator<'_> {
         before: &VmView,
         source: &NodeSnapshot,
         requested_node: Option<&Name>,
+        max_bytes_per_second: Option<u64>,
     ) -> Result<PlannedChange, ApiError> {
         let store = self.store;
         let now = now_ms();
@@ -262,6 +289,8 @@ impl Migrator<'_> {
         let migration = MigrationRecord {
             volumes,
             progress_at_ms: None,
+            max_bytes_per_second,
+            reversed_replica: self.reversed_replica_id(record, &target.name).await?,
             to: target.name.clone(),
             operation: new_operation.id,
             offline,
@@ -292,6 +321,16 @@ impl Migrator<'_> {
             // An API request fills in the response afterwards, and background work needs none.
             ..PlannedChange::no_op(json!(null))
         })
+    }
+
+    /// Returns an ID for the replica that the VM's old disks become, if the migration is to use the replica on `to`.
+    async fn reversed_replica_id(&self, vm: &VmRecord, to: &Name) -> Result<Option<String>, ApiError> {
+        if vm.replica_node() != Some(to) {
+            return Ok(None);
+        }
+        let level = iam_client::feature_level::read(self.store.client()).await?;
+        let is_allowed = REPLICA_MIGRATIONS.require(level).is_ok();
+        Ok(is_allowed.then(|| Uuid::now_v7().to_string()))
     }
 
     /// Reserves an epoch and space on node `to` for a copy of each local volume.
@@ -328,7 +367,7 @@ impl Migrator<'_> {
         Ok((copies, write_set))
     }
 
-    /// Chooses another node that meets all of the VM's current requirements.
+    /// Chooses another node that meets all of the VM's current requirements. The replica's node comes first.
     fn choose_target(
         &self,
         view: &VmView,
@@ -359,12 +398,45 @@ impl Migrator<'_> {
 
             ..placement_of(record)
         };
-        for volume in record.local_volumes() {
-            pools::require(&mut placement, volume.pool.as_deref(), volume.size_bytes);
-        }
         if !view.is_off() {
             placement.features.extend(live_features(view, source));
             placement.platform = platform::migration_requirement(view, source);
+        }
+
+        if let Some(replica_node) = record.replica_node()
+            && requested_node.is_none_or(|node| node == replica_node)
+        {
+            // The disks take over the space that the replica has claimed, unless they are copied beside it.
+            let reuses_replica = record.complete_replica().is_some() && record.snapshots.entries.is_empty();
+            let mut needs = placement.clone();
+            if reuses_replica {
+                needs.resources.disk_bytes = 0;
+                for volume in record.local_volumes() {
+                    pools::require(&mut needs, volume.pool.as_deref(), 0);
+                }
+            }
+            let result = self
+                .nodes
+                .decide_other_node(&needs, from, Some(replica_node), rand::random());
+            // A soft group may prefer another node. That outweighs a shorter copy.
+            let satisfies_groups = requested_node.is_some()
+                || inputs
+                    .groups
+                    .iter()
+                    .filter_map(|(_, group)| group.as_ref())
+                    .all(|group| group.value.is_satisfied_by(record.id, replica_node));
+            if let Ok((mut decision, node)) = result
+                && satisfies_groups
+            {
+                if reuses_replica {
+                    decision.limits.node.disk_bytes = u64::MAX;
+                }
+                return Ok((decision, node));
+            }
+        }
+
+        for volume in record.local_volumes() {
+            pools::require(&mut placement, volume.pool.as_deref(), volume.size_bytes);
         }
         let result = self
             .nodes
@@ -401,7 +473,8 @@ impl Migrator<'_> {
         if let Some(busy) = conflicting_activity(record)
             && busy.activity != Activity::Migrate
         {
-            return Ok(Some(format!("{}; wait for that to finish", busy.message)));
+            let advice = busy.advice.unwrap_or("wait for that to finish");
+            return Ok(Some(format!("{}; {advice}", busy.message)));
         }
         if view.phase() == Phase::Failed {
             return Ok(Some(

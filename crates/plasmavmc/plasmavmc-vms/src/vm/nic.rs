@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use feature_tables::tables::plasmavmc::PENDING_NICS;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::OpContext;
+use plasmavmc_client::nic_device::NicDevice;
 use plasmavmc_client::nics::{FEATURE, Nic, NicList, NicUpdate};
 use plasmavmc_store::network::security::groups_exist_guards;
 use plasmavmc_store::quota::quota_op;
@@ -18,7 +19,7 @@ use plasmavmc_store::records::{Port, VmRecord};
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::{WriteSet, keys, unchanged};
 
-use super::update;
+use super::{pci_devices, update};
 use crate::change::{Context, NicChange, PlannedChange};
 use crate::error::{invalid, precondition};
 use crate::lookup::find_vm;
@@ -96,6 +97,9 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Resu
             }
             scope.store.check_all_reported().await?;
             write_set = write_set.and(draft.assign(app, scope, &mut after).await?);
+            after
+                .settings
+                .set_nic_device(request.applied_to(NicDevice::new(index)));
             (index, None)
         }
         NicChange::Update(index, request) => {
@@ -103,6 +107,9 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Resu
             let (next, guards) = changed_port(app, scope, old, &port, request).await?;
             write_set = write_set.and(guards);
             store_port(scope, before, &mut after, next).await?;
+            after
+                .settings
+                .set_nic_device(request.applied_to(old.settings.nic_device(port.index)));
             (port.index, old.port(port.index))
         }
         NicChange::Remove(index) => {
@@ -113,12 +120,18 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, change: &NicChange) -> Resu
             }
             after.nics.secondary.retain(|other| other.index != port.index);
             after.nics.pending.retain(|other| other.index != port.index);
+            after.settings.set_nic_device(NicDevice::new(port.index));
             (port.index, old.port(port.index))
         }
     };
 
     draft::check_compatible(&after.ports())?;
     draft::check_compatible(&after.desired_ports())?;
+    draft::require_support(scope, &after.ports()).await?;
+    draft::require_support(scope, &after.desired_ports()).await?;
+    pci_devices::require_support(scope, &after.settings).await?;
+    pci_devices::check(&after.settings, &after.hypervisor)?;
+    pci_devices::check_displaces_no_nic(old, &after, index)?;
     let new_volumes = 0;
     draft::check_devices(&after, new_volumes)?;
     if let Some(port) = desired_port(&after, index) {

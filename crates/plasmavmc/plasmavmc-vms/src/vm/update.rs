@@ -22,7 +22,7 @@ use plasmavmc_store::vm::config::required_features;
 use plasmavmc_store::vm::identity::new_generation_id;
 use plasmavmc_store::vm::update::rename_vm_writes;
 
-use super::{constraints, data_disks, disk_list, resize, settings, validate};
+use super::{constraints, data_disks, dedicated, disk_list, pci_devices, resize, settings, validate};
 use crate::change::{Context, PlannedChange};
 use crate::error::{invalid, precondition, vm_name_taken, volume_error};
 use crate::placement::{devices, platform};
@@ -69,6 +69,7 @@ pub(super) async fn apply(
             .hint("`GET /openapi.json` describes the API")
     })?;
     platform::resolve_aliases(scope.store, &mut new.settings).await?;
+    pci_devices::require_support(scope, &new.settings).await?;
     let hypervisor = old.hypervisor.as_str();
     if let Some(disks) = &request.disks {
         new.disk_options = disk_list::resolve(scope, hypervisor, disks, &mut new.settings).await?;
@@ -142,6 +143,13 @@ pub async fn reconfigure(
     };
     new.settings = config.settings.clone();
     new.settings.devices.clone_from(&old.settings.devices);
+    // The NICs stay as they are, but their PCI addresses would not fit another chipset.
+    if new.settings.is_i440fx() == old.settings.is_i440fx() {
+        new.settings.nic_devices.clone_from(&old.settings.nic_devices);
+    }
+    new.settings
+        .nic_devices
+        .retain(|device| old.port(device.index).is_some());
     new.settings.deletion_protection = old.settings.deletion_protection;
     validate::changed_record(app, &new)?;
     check_and_charge(app, scope, view, new).await
@@ -216,6 +224,7 @@ pub async fn check_and_charge(
     if new == *old {
         return Ok((old.next_generation(), WriteSet::default()));
     }
+    dedicated::admit_change(app, scope, old, &new).await?;
     check_node(scope, old, &new).await?;
     if new.settings.shutdown_timeout_s != old.settings.shutdown_timeout_s {
         new.stop_timeout_s = settings::shutdown_timeout_s(&new.settings);
@@ -332,6 +341,15 @@ fn activity_of_change(old: &VmRecord, new: &VmRecord) -> Activity {
     let is_being_deleted = old.desired == Desired::Deleted;
     if !changes_disks(old, new) || is_being_deleted {
         return Activity::Update;
+    }
+    // An unfinished import accepts a resize, which must not carry other changes along.
+    if old.warm_import().is_some() {
+        let mut unresized = new.clone();
+        unresized.resources.disk_bytes = old.resources.disk_bytes;
+        unresized.volumes.clone_from(&old.volumes);
+        if affects_node(old, &unresized) || constraints::differ(old, new) {
+            return Activity::Update;
+        }
     }
     let keeps_sizes = old.resources.disk_bytes == new.resources.disk_bytes
         && old

@@ -25,9 +25,9 @@ use plasmavmc_core::device::MAX_DEVICES;
 use plasmavmc_core::{Hypervisor, Limits, MAX_VOLUMES_OF_VM, RawRequest, VmRequest};
 use plasmavmc_store::records::VmRecord;
 
-use super::disk_list;
 use super::root_disk::RootDisk;
 use super::settings::MAX_STOP_TIMEOUT_S;
+use super::{dedicated, disk_list, pci_devices};
 use crate::error::{invalid, validation_error};
 use crate::placement::platform;
 use crate::{App, Scope};
@@ -66,6 +66,8 @@ pub(super) async fn creation(
     let mut config = platform::resolve_request(app, scope.store, request).await?;
     config.disks =
         disk_list::resolve(scope, &request.hypervisor, &request.disks, &mut config.settings).await?;
+    pci_devices::take_from_nics(&mut config)?;
+    pci_devices::require_support(scope, &config.settings).await?;
     let root = RootDisk::from_request(scope, &config).await?;
     check_restart_policy(config.ha, config.restart.unwrap_or_default())?;
     let raw = RawRequest {
@@ -76,6 +78,7 @@ pub(super) async fn creation(
     };
     let valid = parse(app, &raw)?;
     check_settings(&config.settings, &valid)?;
+    dedicated::admit(app, scope, &config.settings).await?;
     Ok(ValidCreation { config, valid, root })
 }
 
@@ -161,6 +164,8 @@ fn check_settings(settings: &VmSettings, vm: &VmRequest) -> Result<(), ApiError>
     check_hardware(settings, vm)?;
     check_hotplug_limits(settings, vm)?;
     check_platform_names(settings, &vm.hypervisor)?;
+    dedicated::check(settings, vm)?;
+    pci_devices::check(settings, &vm.hypervisor)?;
     check_range("start_order", settings.start_order, 0..=MAX_START_ORDER)?;
     check_range("start_delay_s", settings.start_delay_s, 0..=MAX_START_DELAY_S)?;
     check_range(

@@ -240,6 +240,11 @@ fn source_volume(
         );
     }
     let source = subject.volume()?.clone();
+    if let Some(view) = &subject.vm
+        && view.record.value.warm_import().is_some()
+    {
+        view.record.value.check_has_data()?;
+    }
     if source.value.volume.deleting {
         return Err(volume_error(&plasmavmc_core::VolumeRequestError::Deleting));
     }

@@ -31,6 +31,7 @@ use plasmavmc_store::records::{
     SecurityGroupRecord, StateCause, VmRecord, VolumeRecord,
 };
 use plasmavmc_store::time::{now_ms, rfc3339};
+use plasmavmc_store::vm::activity::WARM_IMPORT_ADVICE;
 use plasmavmc_store::vm::usage::UsageRecord;
 use plasmavmc_store::vm::{VmView, identity};
 
@@ -94,6 +95,9 @@ pub fn vm(view: &VmView, domain: &str) -> VmDetails {
             .warnings
             .push("the guest gets its SSH keys and user data only with `--cloud-init true`".to_owned());
     }
+    if record.warm_import().is_some() && details.vm.state_reason.is_none() {
+        details.vm.state_reason = Some(format!("its import is unfinished; {WARM_IMPORT_ADVICE}"));
+    }
     if let Some(running) = view.running()
         && !running.error.is_empty()
         && details.vm.state_reason.is_none()
@@ -132,6 +136,10 @@ pub fn nic(vm: &VmRecord, port: &Port) -> Nic {
         .iter()
         .map(|allowed| AllowedAddress::new(allowed.range.to_string(), allowed.mac.map(String::from)))
         .collect();
+    let device = vm.settings.nic_device(port.index);
+    nic.model = Some(vm.settings.model_of_nic(port.index));
+    nic.pci_address = device.pci_address;
+    nic.boot_index = device.boot_index;
     nic.mtu = port.options.mtu;
     nic.ingress_bits_per_second = port.options.ingress_bits_per_second;
     nic.egress_bits_per_second = port.options.egress_bits_per_second;
@@ -499,6 +507,7 @@ pub(crate) fn replication_status(vm: &VmRecord) -> Option<wire::Replication> {
         .as_ref()
         .is_none_or(|last| last.request < replication.request);
     status.error.clone_from(&replication.error);
+    status.migration_transferred_bytes = replication.migration_bytes;
     if let Some(last) = &replication.last {
         let run = status.last_run.get_or_insert_default();
         run.taken_at = rfc3339(last.taken_at_ms);

@@ -37,10 +37,26 @@ pub fn changes(view: &VmView) -> Vec<PendingChange> {
     // HA is pending from when it is turned on until the node confirms it. Only then is the VM movable.
     compare("ha", vm.is_movable().into(), vm.ha.into());
 
-    // Live settings take effect at once, so they are never pending.
-    let mut current = view.effective_settings().to_map();
+    for (position, (id, boot_index)) in vm.boot_indexes().enumerate() {
+        let field = format!("disks.{position}.boot_index");
+        compare(&field, json!(running.boot_indexes.get(&id)), json!(boot_index));
+    }
+    let settings = view.effective_settings();
+    for index in vm.ports().iter().map(|port| port.index) {
+        let [current, desired] = [&settings, &vm.settings].map(|settings| json!(settings.nic_device(index)));
+        for name in ["model", "pci_address", "boot_index"] {
+            compare(
+                &format!("nics.{index}.{name}"),
+                current[name].clone(),
+                desired[name].clone(),
+            );
+        }
+    }
+
+    // Live settings take effect at once, so they are never pending. The NICs' cards are listed above.
+    let mut current = settings.to_map();
     let mut desired = vm.settings.to_map();
-    for name in LIVE_SETTINGS {
+    for name in LIVE_SETTINGS.iter().chain(&["nic_devices"]) {
         current.remove(*name);
         desired.remove(*name);
     }

@@ -48,6 +48,9 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             nic.mtu = options.mtu.filter(|mtu| *mtu > 0);
             nic.ingress_bits_per_second = options.ingress_limit;
             nic.egress_bits_per_second = options.egress_limit;
+            nic.model = options.model;
+            nic.pci_address = options.pci_address.filter(|address| !address.is_empty());
+            nic.boot_index = options.boot_index.filter(|index| *index > 0);
             let env = &comparing(env, client, project, &parse_vm_name(&vm)?).await;
             let updated = client.add_nic(project, &parse_vm_name(&vm)?, &nic).await?;
             wait_and_show(env, client, updated, &wait).await
@@ -79,6 +82,9 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             update.unfiltered = options.unfiltered;
             update.ingress_bits_per_second = options.ingress_limit;
             update.egress_bits_per_second = options.egress_limit;
+            update.model = options.model;
+            update.pci_address = options.pci_address;
+            update.boot_index = options.boot_index;
             let vm = parse_vm_name(&vm)?;
             let env = &env
                 .comparing(async |env| show(env, &client.get_nic(project, &vm, index).await?))

@@ -3,6 +3,7 @@
 use anyhow::Result;
 use plasmavmc_client::nics::Nic;
 
+use crate::cli::vm::hardware::format_setting;
 use crate::cli::vm::nic::format_rate;
 use crate::commands::env::Env;
 use crate::output::Row;
@@ -73,6 +74,9 @@ pub(super) fn fields(nic: &Nic) -> Vec<(&'static str, String)> {
         ("address", addresses(nic)),
         ("security groups", nic.security_groups.join(", ")),
         ("allowed addresses", allowed.collect::<Vec<_>>().join(", ")),
+        ("model", format_setting(&nic.model)),
+        ("pci address", format_setting(&nic.pci_address)),
+        ("boot index", format_setting(&nic.boot_index)),
         ("mtu", nic.mtu.map(|mtu| mtu.to_string()).unwrap_or_default()),
         ("trunk vlans", vlans(&nic.trunk_vlans)),
         ("unfiltered", if nic.unfiltered { "yes" } else { "" }.to_owned()),

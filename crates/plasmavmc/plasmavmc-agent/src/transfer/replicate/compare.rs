@@ -161,6 +161,7 @@ impl ReplicatedDisk {
                 offset,
                 verify,
             }),
+            verify: false,
         };
         let mut stream = copy::dial(node, &plan.node, &plan.address, &greeting).await?;
         Ok(match Message::receive(&mut stream).await? {

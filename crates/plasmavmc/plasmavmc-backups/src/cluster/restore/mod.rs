@@ -148,6 +148,7 @@ pub(super) async fn needed_backup(store: &Store) -> Result<Option<(Name, String)
 /// backups in its favour.
 pub(crate) fn check_has_disks(vm: &VmRecord) -> Result<(), ApiError> {
     match &vm.hold {
+        Some(hold) if hold.warm_import.is_some() => vm.check_has_data(),
         Some(hold) if hold.id == RESTORE_HOLD_ID => Err(precondition(format!("the VM is {}", hold.reason))),
         _ => Ok(()),
     }

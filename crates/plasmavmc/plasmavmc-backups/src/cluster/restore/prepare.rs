@@ -405,7 +405,7 @@ impl Preparation<'_> {
         }
 
         // A hold keeps the VM from starting until its disks are imported.
-        vm.hold = None;
+        vm.release_hold_of_job();
         if needs_import {
             let start = before.desired == Desired::Running && !lacks_disks && !is_drill;
             vm.renew_generation_id();
@@ -413,6 +413,7 @@ impl Preparation<'_> {
                 id: RESTORE_HOLD_ID,
                 reason: "waiting for its disks from the cluster backup".to_owned(),
                 keep_stopped: false,
+                warm_import: None,
             });
             item.node = Some(vm.placement.node.to_string());
             item.pending = Some(PendingImport::Vm {

@@ -1,17 +1,19 @@
-//! The machine type, its PCIe root ports and its display.
+//! The machine type and its display.
+
+use plasmavmc_core::pci::Chipset;
 
 use super::builder::{Board, Launch};
+use super::pci_buses;
 use crate::kvm::host::query::MICROVM_MACHINE;
 use crate::kvm::migration::MachineAbi;
 use crate::kvm::names::SCREEN;
-use crate::kvm::ports::{EXTRA_PORTS, ROOT_PORTS};
 use crate::kvm::sandbox::Access;
 use crate::{AcceleratorKind, DirectBoot, HypervisorError};
 
 pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     match launch.board {
-        Board::Q35(incoming) => {
-            add_q35(launch, incoming);
+        Board::Pc(incoming) => {
+            add_pc(launch, incoming);
             Ok(())
         }
         Board::Microvm(boot) => add_microvm(launch, boot),
@@ -19,53 +21,28 @@ pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
 }
 
 /// `incoming` describes the source machine if this QEMU is the target of a migration.
-fn add_q35(launch: &mut Launch<'_>, incoming: Option<&MachineAbi>) {
+fn add_pc(launch: &mut Launch<'_>, incoming: Option<&MachineAbi>) {
     let name = launch.profile.guest.machine_type.as_deref().unwrap_or("q35");
     launch.add(&["-machine", &format!("{name},vmport=off")]);
     launch.add(&["-boot", "strict=on"]);
     // Guests wake from ACPI sleep unreliably, and 64-bit OVMF with SMM does not start if S3 is offered. These
     // options change only the ACPI tables, which migrate with the guest, so they are safe for an incoming
     // migration.
-    launch.add(&["-global", "ICH9-LPC.disable_s3=1"]);
-    launch.add(&["-global", "ICH9-LPC.disable_s4=1"]);
-    // In rescue mode, a rescue image boots from the first port, and the root disk moves to an extra port.
-    let port_count = if launch.spec.rescue.is_some() {
-        ROOT_PORTS + 1
-    } else {
-        ROOT_PORTS
+    let power_management = match launch.profile.guest.chipset() {
+        Chipset::Q35 => "ICH9-LPC",
+        Chipset::I440fx => "PIIX4_PM",
     };
-    for port in 0..port_count {
-        let device = format!(
-            "pcie-root-port,id=rp{port},bus=pcie.0,chassis={},slot={port}",
-            port + 1
-        );
-        launch.add(&["-device", &device]);
-    }
-    if launch.profile.guest.extra_ports {
-        add_extra_ports(launch);
-    }
+    launch.add(&["-global", &format!("{power_management}.disable_s3=1")]);
+    launch.add(&["-global", &format!("{power_management}.disable_s4=1")]);
+    let display_options = pci_buses::add(launch);
     // The target of a migration gets a screen only if its source has one.
     if incoming.is_none_or(|source| source.screen) {
-        launch.add(&["-device", "VGA,vgamem_mb=8", "-vnc", &format!("unix:{SCREEN}")]);
+        let display = format!("VGA,vgamem_mb=8{display_options}");
+        launch.add(&["-device", &display, "-vnc", &format!("unix:{SCREEN}")]);
     }
     if incoming.is_some() {
         // Wait for the migration's data, and stay paused once it has arrived.
         launch.add(&["-incoming", "defer", "-S"]);
-    }
-}
-
-fn add_extra_ports(launch: &mut Launch<'_>) {
-    const FUNCTIONS_PER_SLOT: usize = 8;
-    let addresses = ["0x14", "0x1e"]
-        .into_iter()
-        .flat_map(|slot| (0..FUNCTIONS_PER_SLOT).map(move |function| format!("{slot}.{function}")));
-    for (port, address) in EXTRA_PORTS.zip(addresses) {
-        // The I/O space has no room for so many ports, and a virtio disk on PCIe needs none of it.
-        let device = format!(
-            "pcie-root-port,id=rp{port},bus=pcie.0,addr={address},multifunction=on,chassis={},slot={port},io-reserve=0",
-            port + 1
-        );
-        launch.add(&["-device", &device]);
     }
 }
 

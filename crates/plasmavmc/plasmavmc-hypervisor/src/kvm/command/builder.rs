@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use crate::files::utf8;
 use crate::kvm::migration::MachineAbi;
+use crate::kvm::pci_layout::{self, Location};
 use crate::kvm::profile::Profile;
 use crate::kvm::sandbox::{Access, Grant};
 use crate::{AcceleratorKind, DirectBoot, HypervisorError, MachineSpec};
@@ -21,18 +22,18 @@ pub(super) const RNG_PORT: usize = 3;
 /// The machine type.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Board<'a> {
-    /// Has firmware, a display and hot-plug ports. `Some` describes the source of an incoming migration,
-    /// which QEMU then waits for.
-    Q35(Option<&'a MachineAbi>),
+    /// q35 or i440fx, with firmware, a display and hot-plug ports. `Some` describes the source of an incoming
+    /// migration, which QEMU then waits for.
+    Pc(Option<&'a MachineAbi>),
     /// Has no firmware, display or hot-plug ports, and boots a kernel that is stored on the host.
     Microvm(&'a DirectBoot),
 }
 
 impl Board<'_> {
-    /// Returns the bus for the device with the given port number.
-    pub(super) fn bus(self, port: usize) -> String {
+    /// Returns the name of the port with the given number.
+    pub(super) fn port(self, port: usize) -> String {
         match self {
-            Self::Q35(_) => format!("rp{port}"),
+            Self::Pc(_) => format!("rp{port}"),
             Self::Microvm(_) => "pcie.0".to_owned(),
         }
     }
@@ -62,6 +63,26 @@ pub(in crate::kvm) struct Launch<'a> {
 impl Launch<'_> {
     pub(super) fn add(&mut self, args: &[&str]) {
         self.args.extend(args.iter().map(|arg| (*arg).to_owned()));
+    }
+
+    pub(super) fn locate(&self, port: &str) -> Location {
+        pci_layout::locate(self.profile.guest.chipset(), port)
+    }
+
+    /// Returns the location of the port with the given number.
+    pub(super) fn locate_number(&self, port: usize) -> Location {
+        self.locate(&self.board.port(port))
+    }
+
+    /// Returns the bus of the devices that have fixed slots.
+    pub(super) fn fixed_bus(&self) -> &'static str {
+        pci_layout::fixed_bus(self.profile.guest.chipset())
+    }
+
+    /// Adds a device as JSON, like [`Self::device`], but leaves a disk on QEMU's main thread.
+    pub(super) fn untuned_device(&mut self, mut device: Value) {
+        pci_layout::place(self.profile.guest.chipset(), &mut device);
+        self.add(&["-device", &device.to_string()]);
     }
 
     /// Makes QEMU wait for `cont` before the guest's first instruction.

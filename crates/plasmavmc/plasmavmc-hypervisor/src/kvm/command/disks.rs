@@ -7,11 +7,12 @@ use serde_json::{Value, json};
 use super::builder::{BOOT_DISK_PORT, Board, Launch};
 use crate::files::utf8;
 use crate::kvm::names::{DISK, RESCUE_DISK, ROOT};
-use crate::kvm::ports::{EXTRA_PORTS, ROOT_PORTS};
+use crate::kvm::pci_layout::ROOT_PORTS;
+use crate::kvm::ports::EXTRA_PORTS;
 use crate::kvm::profile::BASIC_VOLUME_PORTS;
 use crate::kvm::{buses, layers, volumes};
 use crate::microvm::EXCHANGE_FILE;
-use crate::{DiskSpec, HypervisorError};
+use crate::{BootEntry, DiskSpec, HypervisorError};
 
 /// The first root port for volumes. Ports 0 to 3 hold the root disk, the seed disk, the NIC and the RNG.
 pub(super) const FIRST_VOLUME_PORT: usize = 4;
@@ -28,7 +29,7 @@ pub(super) fn add_root(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     } else {
         BOOT_DISK_PORT
     };
-    let port = board.bus(port_number);
+    let port = board.port(port_number);
     let (node, mut device) = match &spec.boot_volume {
         Some(volume) => (
             volumes::blockdev(volume, launch.vm_dir)?,
@@ -44,10 +45,14 @@ pub(super) fn add_root(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     }
     if let Some(rescue) = &spec.rescue {
         launch.blockdev(&overlay("rescue", &launch.vm_dir.join(RESCUE_DISK), rescue)?);
-        launch.add(&["-device", "virtio-blk-pci,drive=rescue,bus=rp0,bootindex=0"]);
+        let location = launch.locate_number(BOOT_DISK_PORT);
+        launch.add(&[
+            "-device",
+            &format!("virtio-blk-pci,drive=rescue,{location},bootindex=0"),
+        ]);
         device["serial"] = "rescued".into();
-    } else if matches!(board, Board::Q35(_)) {
-        // A microvm boots its kernel directly, so only q35 needs a boot disk.
+    } else if matches!(board, Board::Pc(_)) {
+        // A microvm boots its kernel directly, so it needs no boot disk.
         device = super::hardware::boot_disk(&spec.hardware, device);
     }
     launch.blockdev(&node);
@@ -83,17 +88,18 @@ pub(super) fn add_volumes(launch: &mut Launch<'_>) -> Result<(), HypervisorError
         launch.blockdev(&volumes::blockdev(volume, launch.vm_dir)?);
         let port = match launch.board {
             // In an incoming migration, the volume keeps the port that it has on the source.
-            Board::Q35(Some(source)) => source.port_of(&volume.id)?.to_owned(),
+            Board::Pc(Some(source)) => source.port_of(&volume.id)?.to_owned(),
             board => {
                 let bus = launch.spec.hardware.volume_bus(index);
                 // On SATA and SCSI, disk 0 is the root disk.
                 let sata_or_scsi_port = buses::port(bus, index + 1);
                 // A virtio disk gets a PCIe port instead.
-                sata_or_scsi_port.unwrap_or_else(|| board.bus(volume_port(index)))
+                sata_or_scsi_port.unwrap_or_else(|| board.port(volume_port(index)))
             }
         };
         let mut device = volumes::device(volume, &port);
-        if let Some(boot_index) = launch.spec.hardware.disk_boot_index(Some(&volume.id)) {
+        let boot_entry = BootEntry::Volume(volume.id.clone());
+        if let Some(boot_index) = launch.spec.hardware.entry_boot_index(&boot_entry) {
             device["bootindex"] = boot_index.into();
         }
         launch.device(device);

@@ -11,9 +11,9 @@ use super::builder::{Launch, escape};
 use crate::files::utf8;
 use crate::kvm::host::hyper_v;
 use crate::kvm::{buses, cdrom, firmware, tpm};
-use crate::{AcceleratorKind, BootDevice, DiskBus, Firmware, Hardware, HypervisorError};
+use crate::{AcceleratorKind, BootDevice, BootEntry, DiskBus, Firmware, Hardware, HypervisorError};
 
-pub(super) const SEED_DEVICE: &str = "ide-cd,bus=ide.3,drive=seed";
+pub(super) const SEED_SATA_PORT: &str = "ide.3";
 
 pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let hardware = &launch.spec.hardware;
@@ -75,7 +75,8 @@ fn add_firmware(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
 
 fn add_windows(launch: &mut Launch<'_>) {
     launch.add(&["-rtc", "base=localtime,driftfix=slew"]);
-    launch.add(&["-device", "qemu-xhci,id=usb,bus=pcie.0,addr=0x1d"]);
+    let bus = launch.fixed_bus();
+    launch.add(&["-device", &format!("qemu-xhci,id=usb,bus={bus},addr=0x1d")]);
     launch.add(&["-device", "usb-tablet,bus=usb.0"]);
     if launch.accelerator == AcceleratorKind::Kvm && !launch.profile.guest.no_hyper_v {
         launch.args.extend(hyper_v::arguments());
@@ -96,7 +97,7 @@ fn add_cdroms(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
         if let Some(first_index) = hardware.boot_index(BootDevice::Cdrom) {
             device["bootindex"] = (first_index + drive).into();
         }
-        launch.add(&["-device", &device.to_string()]);
+        launch.device(device);
     }
     Ok(())
 }
@@ -112,14 +113,8 @@ pub(super) fn boot_disk(hardware: &Hardware, mut device: Value) -> Value {
     if let Some(port) = buses::port(bus, root_disk_number) {
         device = buses::attach_to_port(device, &port);
     }
-    if let Some(index) = hardware.disk_boot_index(None) {
+    if let Some(index) = hardware.entry_boot_index(&BootEntry::FirstDisk) {
         device["bootindex"] = index.into();
     }
     device
-}
-
-/// Returns the `-device` value of an e1000 NIC. The card is a conventional PCI device, so it is on the root
-/// bus and not behind a PCIe port.
-pub(super) fn e1000(mac: &str) -> String {
-    format!("e1000,netdev=net0,mac={mac},bus=pcie.0,addr=0x1c,romfile=")
 }

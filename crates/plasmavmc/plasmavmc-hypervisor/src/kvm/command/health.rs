@@ -4,18 +4,19 @@ use super::builder::{Board, Launch};
 
 pub(super) fn add(launch: &mut Launch<'_>) {
     let guest = launch.profile.guest.clone();
+    let bus = launch.fixed_bus();
     if guest.balloon {
         // The balloon is never inflated. It exists for free-page reporting, by which the guest returns unused
         // memory to the host.
-        let balloon = "virtio-balloon-pci,id=balloon0,bus=pcie.0,addr=0x19,free-page-reporting=on";
-        launch.add(&["-device", balloon]);
+        let balloon = format!("virtio-balloon-pci,id=balloon0,bus={bus},addr=0x19,free-page-reporting=on");
+        launch.add(&["-device", &balloon]);
     }
     if guest.watchdog {
-        launch.add(&["-device", "i6300esb,id=watchdog0,bus=pcie.0,addr=0x1a"]);
+        launch.add(&["-device", &format!("i6300esb,id=watchdog0,bus={bus},addr=0x1a")]);
     }
     if guest.pvpanic {
         let device = match launch.board {
-            Board::Q35(_) => "pvpanic,id=pvpanic0",
+            Board::Pc(_) => "pvpanic,id=pvpanic0",
             // This board's ACPI tables do not list the ISA device.
             Board::Microvm(_) => "pvpanic-pci,id=pvpanic0,bus=pcie.0,addr=0x1b",
         };

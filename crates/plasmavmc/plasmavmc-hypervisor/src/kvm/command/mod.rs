@@ -15,6 +15,7 @@ mod hardware;
 mod health;
 mod net;
 mod passthrough;
+mod pci_buses;
 mod resources;
 mod seed;
 
@@ -102,7 +103,7 @@ impl<'a> Launch<'a> {
         self.add(&["-object", "rng-random,id=rng0,filename=/dev/urandom"]);
         self.add(&[
             "-device",
-            &format!("virtio-rng-pci,rng=rng0,bus={}", self.board.bus(RNG_PORT)),
+            &format!("virtio-rng-pci,rng=rng0,{}", self.locate_number(RNG_PORT)),
         ]);
     }
 }
@@ -113,7 +114,7 @@ mod tests {
     use crate::{DirectBoot, DiskSpec, Forward, ImageFormat, MachineId, NetBackend, NicSpec};
 
     /// A q35 board for a normal start, without an incoming migration.
-    const Q35: Board<'static> = Board::Q35(None);
+    const Q35: Board<'static> = Board::Pc(None);
 
     /// The number of drives of each kind that hold the seed file.
     #[derive(Debug, PartialEq, Eq)]

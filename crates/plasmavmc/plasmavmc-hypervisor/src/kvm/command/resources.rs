@@ -9,7 +9,7 @@ const PADDING_KIB: u64 = 8;
 
 pub(super) fn add(launch: &mut Launch<'_>) {
     let spec = launch.spec;
-    let can_hotplug = matches!(launch.board, Board::Q35(_));
+    let can_hotplug = matches!(launch.board, Board::Pc(_));
     let is_padded = launch.profile.guest.padded_memory;
     let format_size = |mib: u64| {
         if is_padded {
@@ -32,4 +32,11 @@ pub(super) fn add(launch: &mut Launch<'_>) {
         memory += &format!(",slots={MEMORY_SLOTS},maxmem={}", format_size(max_memory_mib));
     }
     launch.add(&["-smp", &cpus, "-m", &memory]);
+    if let Some(page_bytes) = spec.hardware.huge_page_bytes {
+        let backend = format!(
+            "memory-backend-memfd,id=pc.ram,size={}M,hugetlb=on,hugetlbsize={page_bytes}",
+            spec.memory_mib
+        );
+        launch.add(&["-object", &backend, "-machine", "memory-backend=pc.ram"]);
+    }
 }

@@ -21,20 +21,21 @@ pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
         "file": { "driver": "file", "filename": path },
     }));
     if spec.hardware.sata {
-        launch.add(&["-device", super::hardware::SEED_DEVICE]);
-    } else if spec.has_seed_cdrom() && matches!(board, Board::Q35(_)) {
+        let location = launch.locate(super::hardware::SEED_SATA_PORT);
+        launch.add(&["-device", &format!("ide-cd,{location},drive=seed")]);
+    } else if spec.has_seed_cdrom() && matches!(board, Board::Pc(_)) {
         // Use SCSI, because Debian's cloud kernel has no driver for the board's SATA controller.
         launch.add(&[
             "-device",
-            &format!("virtio-scsi-pci,id=seed-scsi,bus={}", board.bus(SEED_PORT)),
+            &format!("virtio-scsi-pci,id=seed-scsi,{}", launch.locate_number(SEED_PORT)),
             "-device",
             "scsi-cd,bus=seed-scsi.0,drive=seed",
         ]);
     } else {
         // This device must be created after the root disk. The root disk is given as JSON, and QEMU creates
         // JSON devices after all others, so this one is given as JSON too.
-        let disk = json!({ "driver": "virtio-blk-pci", "drive": "seed", "bus": board.bus(SEED_PORT) });
-        launch.add(&["-device", &disk.to_string()]);
+        let disk = json!({ "driver": "virtio-blk-pci", "drive": "seed", "bus": board.port(SEED_PORT) });
+        launch.untuned_device(disk);
     }
     Ok(())
 }

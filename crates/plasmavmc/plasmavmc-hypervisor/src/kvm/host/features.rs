@@ -12,6 +12,8 @@ pub(crate) const BALLOON: &str = "balloon";
 pub(crate) const WATCHDOG: &str = "watchdog";
 pub(crate) const PVPANIC: &str = "pvpanic";
 pub(crate) const HYPER_V: &str = "hyper-v";
+/// Reported only by a host whose operator has set CPUs aside.
+pub(crate) const PINNED_CPUS: &str = "pinned-cpus";
 /// The features that [`crate::kvm::Settings::disable`] accepts.
 pub(crate) const OPTIONAL_FEATURES: [&str; 9] = [
     CGROUP, VHOST_NET, MULTIQUEUE, IOTHREAD, DIRECT_IO, BALLOON, WATCHDOG, PVPANIC, HYPER_V,

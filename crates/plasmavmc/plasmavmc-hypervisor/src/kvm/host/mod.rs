@@ -260,6 +260,12 @@ impl HostProbe {
             };
             host_features.push(HostFeature { name, missing });
         }
+        if !self.settings.pinned_cpus.is_empty() {
+            host_features.push(HostFeature {
+                name: features::PINNED_CPUS,
+                missing: None,
+            });
+        }
         host_features
     }
 

@@ -5,6 +5,7 @@ use std::os::unix::net::UnixStream;
 use std::process::Stdio;
 use std::time::Duration;
 
+use plasmavmc_core::pci::Chipset;
 use serde_json::{Value, json};
 use tokio::io::AsyncReadExt;
 use tokio::process::{Child, Command};
@@ -15,7 +16,6 @@ use crate::kvm::qmp::Qmp;
 use crate::{AcceleratorKind, HostInfo, HypervisorError};
 
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
-pub(crate) const Q35_PREFIX: &str = "pc-q35-";
 
 pub(crate) const MICROVM_MACHINE: &str = "microvm,acpi=on,pcie=on,rtc=on";
 
@@ -235,19 +235,25 @@ fn named_models(definitions: &Value) -> Vec<String> {
     models
 }
 
-/// Returns the versioned q35 machine types, oldest first.
+/// Returns the versioned machine types of each chipset, oldest first. Those of q35 come last, because released
+/// servers take the last type for the newest.
 fn machine_types(machines: &Value) -> Vec<String> {
     let mut types = names(machines, |_| true);
-    types.retain(|name| name.starts_with(Q35_PREFIX));
-    types.sort_by_cached_key(|name| version_numbers(name));
+    types.retain(|name| is_pc_machine_type(name));
+    types.sort_by_cached_key(|name| (Chipset::Q35.has_machine_type(name), version_numbers(name)));
     types
+}
+
+/// Whether `name` is a versioned machine type of q35 or i440fx.
+pub(crate) fn is_pc_machine_type(name: &str) -> bool {
+    name.starts_with(Chipset::of_machine_type(name).machine_type_prefix())
 }
 
 /// Returns the parts of a machine type's version, such as 9 and 2 for `pc-q35-9.2`. A part that is not a
 /// number is `None`.
 fn version_numbers(machine_type: &str) -> Vec<Option<u32>> {
     let version = machine_type
-        .trim_start_matches(Q35_PREFIX)
+        .trim_start_matches(Chipset::of_machine_type(machine_type).machine_type_prefix())
         .trim_start_matches("rhel");
     version.split('.').map(|part| part.parse().ok()).collect()
 }
@@ -269,7 +275,13 @@ mod tests {
         let sorted = machine_types(&all.iter().map(|name| json!({ "name": name })).collect());
         assert_eq!(
             sorted,
-            ["pc-q35-4.0", "pc-q35-4.0.1", "pc-q35-9.2", "pc-q35-10.0"]
+            [
+                "pc-i440fx-9.2",
+                "pc-q35-4.0",
+                "pc-q35-4.0.1",
+                "pc-q35-9.2",
+                "pc-q35-10.0"
+            ]
         );
         let rhel = json!([{ "name": "pc-q35-rhel9.4.0" }, { "name": "pc-q35-rhel8.6.0" }]);
         assert_eq!(machine_types(&rhel), ["pc-q35-rhel8.6.0", "pc-q35-rhel9.4.0"]);

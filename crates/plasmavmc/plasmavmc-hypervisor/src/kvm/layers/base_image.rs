@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
+use super::tuning;
 use crate::HypervisorError;
 use crate::files::utf8;
 use crate::kvm::disk::qemu_img;
@@ -21,7 +22,10 @@ pub(super) async fn copy_into(layer: &Path, length: u64, limit: Duration) -> Res
     let start_of = |node: Value| json!({ "driver": "raw", "size": length, "file": node });
 
     // Reading through this filter writes what comes from the backing file into the layer.
-    let mut source = start_of(json!({ "driver": "copy-on-read", "file": with_image }));
+    let copying = json!({ "driver": "copy-on-read", "file": with_image });
+    // QEMU 7.2 aborts if such a read starts inside a cluster with subclusters. This driver only aligns requests.
+    let mut source =
+        start_of(json!({ "driver": "blkdebug", "align": tuning::CLUSTER_BYTES, "image": copying }));
     source["read-only"] = false.into();
     let source = format!("json:{source}");
     let sink = format!("driver=null-co,size={length}");

@@ -11,7 +11,7 @@ use std::path::Path;
 
 use plasmavmc_core::MAX_DISK_BYTES;
 
-use super::header::CLUSTER_BYTES;
+use super::header::{CLUSTER_BYTES, EXTENDED_L2};
 use super::tuning;
 
 pub(super) const ENTRY_BYTES: u64 = 8;
@@ -20,8 +20,6 @@ pub(super) const ENTRY_BYTES: u64 = 8;
 const REGION_BLOCKS: u64 = CLUSTER_BYTES / ENTRY_BYTES;
 const MAX_REGIONS: u64 = MAX_DISK_BYTES / CLUSTER_BYTES / REGION_BLOCKS;
 const SUBCLUSTER_BYTES: u64 = 4096;
-/// The incompatible feature bit of a layer with subclusters.
-pub(super) const EXTENDED_L2: u64 = 1 << 4;
 /// The bits of an L1 or L2 entry that hold an offset in the file.
 pub(super) const OFFSET_MASK: u64 = 0x00ff_ffff_ffff_fe00;
 /// The flag of an L2 entry for a cluster of zeros.

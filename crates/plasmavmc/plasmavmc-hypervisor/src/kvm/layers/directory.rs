@@ -166,7 +166,8 @@ impl LayeredDisk {
         self.flush().await?;
         let layer = self.next_layer(MAX_DEPTH)?;
         let size_bytes = Header::read(&self.active)?.size_bytes;
-        self.freeze_as(&layer, size_bytes).await?;
+        self.freeze_as(&layer, size_bytes, super::overlay_options())
+            .await?;
         Ok(layer)
     }
 
@@ -185,21 +186,37 @@ impl LayeredDisk {
     ///
     /// The rename is a hard link followed by an atomic replacement, so the disk has an active layer even
     /// after a crash.
-    pub(super) async fn freeze_as(&self, layer: &LayerName, size_bytes: u64) -> Result<(), HypervisorError> {
+    pub(super) async fn freeze_as(
+        &self,
+        layer: &LayerName,
+        size_bytes: u64,
+        options: &[&str],
+    ) -> Result<(), HypervisorError> {
         let frozen = self.path(layer);
         durable::hard_link(&self.active, &frozen).map_err(HypervisorError::io("link", &frozen))?;
         alias::ensure(&frozen)?;
-        self.create_active(layer, size_bytes).await
+        self.create_active_with(layer, size_bytes, options).await
     }
 
     /// Atomically replaces the active layer with an empty layer that is backed by `parent`.
     pub async fn create_active(&self, parent: &LayerName, size_bytes: u64) -> Result<(), HypervisorError> {
+        self.create_active_with(parent, size_bytes, super::overlay_options())
+            .await
+    }
+
+    /// `options` are those of `qemu-img create`.
+    async fn create_active_with(
+        &self,
+        parent: &LayerName,
+        size_bytes: u64,
+        options: &[&str],
+    ) -> Result<(), HypervisorError> {
         let partial_file = self.active.with_extension("part");
         let size = size_bytes.to_string();
         remove_file(&partial_file)?;
         // With `-u`, `qemu-img` does not open the parent, which a running QEMU may have locked.
         let mut args = ["create", "-q", "-u", "-f", "qcow2"].map(OsStr::new).to_vec();
-        args.extend(super::overlay_options().iter().map(OsStr::new));
+        args.extend(options.iter().map(OsStr::new));
         args.extend(["-F", "qcow2", "-b", parent.as_str()].map(OsStr::new));
         args.extend([partial_file.as_os_str(), OsStr::new(&size)]);
         let result = qemu_img(&args, HEADER_TIMEOUT).await;
@@ -317,6 +334,20 @@ impl LayeredDisk {
             None => self.active.clone(),
         };
         Ok(Header::read(&lowest_path)?.backing)
+    }
+
+    /// Whether the base image backs a layer that another disk has too. [`Self::absorb_image`] must not write it.
+    ///
+    /// # Errors
+    /// Fails if a layer is missing or damaged.
+    pub fn shares_layer_on_image(&self) -> Result<bool, HypervisorError> {
+        let chain = Chain::read(&self.active)?;
+        let (Some(lowest), Some(_)) = (chain.frozen.last(), &chain.image) else {
+            return Ok(false);
+        };
+        let path = self.path(lowest);
+        let metadata = fs::metadata(&path).map_err(HypervisorError::io("read", &path))?;
+        Ok(metadata.nlink() > 1)
     }
 
     /// Returns the frozen layers and the snapshots' files, relative to [`Self::dir`]. To move the disk to

@@ -17,6 +17,8 @@ const BACKING_FORMAT_EXTENSION: u64 = 0xe279_2aca;
 const END_OF_EXTENSIONS: u64 = 0;
 /// The incompatible feature bit of an image whose data is in another file. Such an image is rejected.
 const EXTERNAL_DATA_FILE: u64 = 1 << 2;
+/// The incompatible feature bit of a layer with subclusters.
+pub(super) const EXTENDED_L2: u64 = 1 << 4;
 const V2_HEADER_BYTES: u64 = 72;
 
 /// The byte offsets of header fields.
@@ -50,6 +52,7 @@ impl Backing {
 pub(super) struct Header {
     pub(super) size_bytes: u64,
     pub(super) backing: Backing,
+    pub(super) has_subclusters: bool,
 }
 
 impl Header {
@@ -120,7 +123,13 @@ fn parse(bytes: &[u8]) -> Option<Header> {
     } else {
         Backing::Layer(LayerName::parse(name)?)
     };
-    Some(Header { size_bytes, backing })
+    let has_subclusters =
+        be32(bytes, VERSION_AT)? == 3 && be64(bytes, INCOMPATIBLE_FEATURES_AT)? & EXTENDED_L2 != 0;
+    Some(Header {
+        size_bytes,
+        backing,
+        has_subclusters,
+    })
 }
 
 /// Finds the backing file's format in the extensions that start at `offset`. Each extension has a 4-byte

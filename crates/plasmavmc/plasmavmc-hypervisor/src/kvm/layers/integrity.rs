@@ -15,8 +15,8 @@ use std::time::SystemTime;
 use tokio::runtime::{Handle, RuntimeFlavor};
 
 use super::Chain;
-use super::clusters::{ENTRY_BYTES, EXTENDED_L2, OFFSET_MASK, READS_AS_ZEROS, read_entries};
-use super::header::{be32, be64};
+use super::clusters::{ENTRY_BYTES, OFFSET_MASK, READS_AS_ZEROS, read_entries};
+use super::header::{EXTENDED_L2, be32, be64};
 use crate::HypervisorError;
 
 /// The length of a version 3 header, without its optional fields.

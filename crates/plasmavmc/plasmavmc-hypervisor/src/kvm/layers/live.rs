@@ -36,7 +36,8 @@ impl LiveLayers for KvmMachine {
     ) -> BoxFuture<'a, Result<Vec<LayerName>, HypervisorError>> {
         Box::pin(async move {
             self.reconcile_layers().await?;
-            self.freeze_with_depth_limit(disks, MAX_DEPTH).await
+            self.freeze_with_depth_limit(disks, MAX_DEPTH, super::overlay_options())
+                .await
         })
     }
 
@@ -118,13 +119,15 @@ impl KvmMachine {
         Ok(node_name_of(&node).to_owned())
     }
 
-    /// Freezes the active layers. Fails if a disk already has `max_depth` frozen layers.
+    /// Freezes the active layers. Fails if a disk already has `max_depth` frozen layers. `qemu-img create` gets
+    /// `options` for the new layers.
     pub(super) async fn freeze_with_depth_limit(
         &mut self,
         disks: &[LayeredDisk],
         max_depth: usize,
+        options: &[&str],
     ) -> Result<Vec<LayerName>, HypervisorError> {
-        let result = self.rename_and_switch_layers(disks, max_depth).await;
+        let result = self.rename_and_switch_layers(disks, max_depth, options).await;
         // After a success this makes the frozen layers read-only. After a failure it undoes the renames.
         self.resolve_pending_freezes().await?;
         result
@@ -134,6 +137,7 @@ impl KvmMachine {
         &mut self,
         disks: &[LayeredDisk],
         max_depth: usize,
+        options: &[&str],
     ) -> Result<Vec<LayerName>, HypervisorError> {
         // Choose the new names, and record them before any file changes.
         let mut freezes = Vec::new();
@@ -158,7 +162,7 @@ impl KvmMachine {
             let size_bytes = old_node["image"]["virtual-size"]
                 .as_u64()
                 .ok_or_else(no_such_disk)?;
-            freeze.disk.freeze_as(&freeze.layer, size_bytes).await?;
+            freeze.disk.freeze_as(&freeze.layer, size_bytes, options).await?;
 
             // The new node is opened without a backing node. The transaction puts the old node below it.
             let no_backing = Value::Null;

@@ -205,7 +205,7 @@ impl KvmMachine {
         let active_node = self.active_node(disk.volume.as_ref()).await?.unwrap_or_default();
         expect_alias(&active_node)?;
 
-        self.ensure_full_size_parent(disk, step).await?;
+        self.prepare_flatten(disk, step).await?;
 
         let nodes = self.match_layers_with_nodes(disk).await?;
         let Plan {
@@ -225,7 +225,7 @@ impl KvmMachine {
                     // Node names end in a counter, and the parent's node needs a lower counter than the
                     // active node. That is impossible if the active node has counter zero. Freezing adds
                     // an active node with a higher counter, so that later steps can merge.
-                    self.freeze_for_merge(disk).await?;
+                    self.freeze_for_merge(disk, super::overlay_options()).await?;
                     return Ok(true);
                 };
                 MergeJob::commit_active(disk, &nodes, parent, commit)
@@ -256,27 +256,30 @@ impl KvmMachine {
     }
 
     /// Freezes the active layer to make a merge possible. This may exceed the depth limit by one, because a
-    /// chain at the limit could otherwise never be shortened.
-    async fn freeze_for_merge(&mut self, disk: &LayeredDisk) -> Result<(), HypervisorError> {
-        self.freeze_with_depth_limit(std::slice::from_ref(disk), MAX_DEPTH + 1)
+    /// chain at the limit could otherwise never be shortened. `qemu-img create` gets `options`.
+    async fn freeze_for_merge(
+        &mut self,
+        disk: &LayeredDisk,
+        options: &[&str],
+    ) -> Result<(), HypervisorError> {
+        self.freeze_with_depth_limit(std::slice::from_ref(disk), MAX_DEPTH + 1, options)
             .await?;
         Ok(())
     }
 
     /// Before a flatten, gives the active layer a parent of the disk's full size. The parent is shorter if
-    /// the disk has grown since the parent was frozen. Does nothing for other steps.
-    async fn ensure_full_size_parent(
-        &mut self,
-        disk: &LayeredDisk,
-        step: &Step,
-    ) -> Result<(), HypervisorError> {
+    /// the disk has grown since the parent was frozen. Also replaces an active layer that has subclusters, because
+    /// QEMU 7.2 aborts when it streams into one. Does nothing for other steps.
+    async fn prepare_flatten(&mut self, disk: &LayeredDisk, step: &Step) -> Result<(), HypervisorError> {
         let chain = Chain::read(&disk.active)?;
         if let (Step::Flatten, Some(parent)) = (step, chain.frozen.first())
-            && Header::read(&disk.path(parent))?.size_bytes < chain.size_bytes
+            && (Header::read(&disk.path(parent))?.size_bytes < chain.size_bytes
+                || Header::read(&disk.active)?.has_subclusters)
         {
             // A live stream from a shorter parent makes the guest read garbage. Freezing the active layer
             // turns it into a parent of full size.
-            self.freeze_for_merge(disk).await?;
+            let no_subclusters = &[];
+            self.freeze_for_merge(disk, no_subclusters).await?;
         }
         Ok(())
     }

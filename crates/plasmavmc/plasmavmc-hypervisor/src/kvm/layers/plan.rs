@@ -73,6 +73,7 @@ impl LayeredDisk {
         let Header {
             backing,
             size_bytes: parent_size_bytes,
+            ..
         } = Header::read(&parent_path)?;
         let bytes_to_stream = allocated_bytes(&parent_path)?;
         let bytes_to_commit = allocated_bytes(&child_path)?;
@@ -82,8 +83,10 @@ impl LayeredDisk {
         };
         // While QEMU streams, a read beyond the end of a shorter parent succeeds without filling the guest's
         // buffer. The guest would read garbage, so such a parent is streamed only offline.
-        let can_stream =
-            mode == MergeMode::Offline || parent_size_bytes >= Header::read(&child_path)?.size_bytes;
+        // The same goes for a child with subclusters: QEMU 7.2 aborts when it streams into a partly written cluster.
+        let child_header = Header::read(&child_path)?;
+        let can_stream_live = parent_size_bytes >= child_header.size_bytes && !child_header.has_subclusters;
+        let can_stream = mode == MergeMode::Offline || can_stream_live;
         let mut use_stream = can_stream && stream_cost < bytes_to_commit;
 
         let estimated_bytes = if use_stream {

@@ -307,10 +307,20 @@ async fn check_failover(fixture: &StoreFixture) {
         "the target has not yet moved its older copy to the trash"
     );
 
+    let store = &fixture.store;
+    store
+        .delete_eviction_record(&healthy_node(), VM, earlier_epoch - 1)
+        .await
+        .unwrap();
+    assert!(
+        !fixture.fail_over().await,
+        "the removal of an even older copy does not count"
+    );
+
     // Without that record the failover succeeds, and the disks on the lost node go to the trash.
     fixture
         .store
-        .delete_eviction_record(&healthy_node(), VM)
+        .delete_eviction_record(&healthy_node(), VM, earlier_epoch)
         .await
         .unwrap();
     assert!(fixture.fail_over().await);
@@ -339,6 +349,7 @@ async fn check_migration(fixture: &StoreFixture) {
         sent_bytes: 0,
         remaining_bytes: 0,
         copied_volumes: 0,
+        disk_bytes: 0,
         error: String::new(),
     };
     let session_key = keys::session(&healthy_node());
@@ -374,6 +385,53 @@ async fn check_migration(fixture: &StoreFixture) {
 
         // A new epoch for the volume fences its former holder.
         assert_eq!(fixture.volume().await.value.volume.epoch > volume_epoch, is_moved);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_old_disks_become_the_replica_only_if_the_migration_reverses_the_replication() {
+    const SEED: &str = "seed";
+    let fixture = StoreFixture::start().await;
+    let replicated = replica_fields(&json!({"root": DEFAULT_POOL}));
+    let old_id = replicated["disks"]["replication"]["id"].as_str().unwrap();
+    for (case, mut fields, error, is_reversed) in [
+        ("a handover", replicated.clone(), NO_ERROR, true),
+        ("an abort", replicated.clone(), "no room", false),
+        ("a deleted replication", json!({}), NO_ERROR, false),
+    ] {
+        fixture.reset().await;
+        fields["migration"] = json!(migration_to_healthy_node());
+        fields["migration"]["reversed_replica"] = SEED.into();
+        fixture.put_vm(&vm(&fields)).await;
+        let report = MigrationReport {
+            epoch: MIGRATION_EPOCH,
+            handed_over: true,
+            error: error.to_owned(),
+            ..MigrationReport::default()
+        };
+        let store = &fixture.store;
+        store
+            .apply_migration_report(&lost_node(), VM, &report, NOW_MS)
+            .await
+            .unwrap();
+
+        let is_deleted = async |node: Name, id: &str| {
+            let tasks = store
+                .list_all::<TaskRecord>(&tasks_of(node.as_str()))
+                .await
+                .unwrap();
+            let task = tasks.into_iter().find(|task| task.value.id == id);
+            task.map(|task| matches!(task.value.task, Task::DeleteReplica))
+        };
+        assert_eq!(is_deleted(lost_node(), SEED).await, Some(!is_reversed), "{case}");
+        assert_eq!(
+            is_deleted(healthy_node(), old_id).await,
+            is_reversed.then_some(true),
+            "{case}"
+        );
+        // The new replica does not count before its node has reported it, and an abort leaves the old one.
+        let has_replica = fixture.vm().await.value.complete_replica().is_some();
+        assert_eq!(has_replica, !error.is_empty(), "{case}");
     }
 }
 

@@ -1,8 +1,10 @@
 //! Tests of changes in place. Every request is first sent as a dry run, which must give the same verdict.
 
+mod dedicated;
 mod disk_list;
 mod disks;
 mod networks;
+mod pci_devices;
 mod placement;
 mod rebuild;
 

@@ -34,7 +34,6 @@ async fn a_running_guest_keeps_its_address_until_it_boots() {
         400 PATCH vms/a/nics/0 {"ipv6_address": "fd00::5"} => only a bridged NIC
         400 PATCH vms/a/nics/0 {"mac": "52:54:0a:4d:00:06"} => range of generated MAC addresses
         404 PATCH vms/a/nics/0 {"network": "ghost"} => network `ghost` not found
-        400 PATCH vms/b/nics/0 {"network": "back"} => would be in the same network
         202 PATCH vms/a/nics/0 {"address": "10.77.0.8"}
         409 PATCH vms/b/nics/0 {"address": "10.77.0.5"} => already in use"#;
     play(&rest, script).await;

@@ -135,3 +135,49 @@ async fn a_new_selector_must_allow_the_failover_to_a_replica() {
         412 PATCH vms/a {"node_selector": {"rack": "node1"}} => its node node0 lacks the label rack=node1"#;
     play(&rest, script).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_migration_prefers_the_replica_and_takes_a_bandwidth_limit() {
+    let mut rest = start().await;
+    play(&rest, r#"202 POST vms {"name": "a", "image": "tiny"}"#).await;
+    let refusal = rest
+        .send(r#"400 POST vms/a/migrate {"bytes_per_second": 16777215}"#)
+        .await
+        .unwrap();
+    assert!(refusal.to_string().contains("too low"), "{refusal}");
+    // node1 has a VM, so the scheduler would choose the empty node2.
+    rest.add_node(FULL_NODE).await;
+    play(
+        &rest,
+        r#"202 POST vms {"name": "b", "image": "tiny", "node_selector": {"rack": "node1"}}"#,
+    )
+    .await;
+    rest.add_node(FULL_NODE).await;
+    for node in &rest.nodes {
+        node.state.lock().unwrap().migration_behavior = MigrationBehavior::Stall;
+    }
+    let store = Store::new(
+        rest.cluster.store.clone(),
+        FailPoints::in_process(),
+        rest.cluster.tasks.clone(),
+    );
+    let vms = store.list_all::<VmRecord>(keys::VMS).await.unwrap();
+    let mut vm = vms
+        .into_iter()
+        .find(|vm| vm.value.name.as_str() == "a")
+        .unwrap()
+        .value;
+    let interval_s = 60;
+    vm.disks.replication = Some(Replication::new("node1".parse().unwrap(), interval_s).into());
+    let key = keys::vm(vm.project_id, vm.id);
+    rest.cluster.store.put(key, json!(vm).to_string()).await.unwrap();
+
+    rest.send(r#"202 POST vms/a/migrate {"bytes_per_second": 16777216}"#)
+        .await
+        .unwrap();
+    let stored = store.vm(vm.project_id, vm.id).await.unwrap().unwrap();
+    let migration = stored.record.value.migration.unwrap();
+    assert_eq!(migration.to.as_str(), "node1");
+    assert_eq!(migration.max_bytes_per_second, Some(16 << 20));
+    assert!(migration.reversed_replica.is_some());
+}

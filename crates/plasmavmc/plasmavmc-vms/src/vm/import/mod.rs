@@ -7,50 +7,41 @@
 //! While the job has a hold on the VM, the VM cannot be started. The transaction that ends the job deletes a
 //! VM that is still on hold, so a failed import leaves nothing behind.
 //!
-//! The upload is read as one stream, in which each disk and each file of firmware state is a *part*. The node
-//! calls the destination of a part an *item*.
+//! A [warm import](warm) creates its VM in the same way, but keeps the hold and fills the disks later.
 
+pub mod changes;
+pub mod cutover;
 mod options;
+mod pci_devices;
 pub(crate) mod plan;
 mod upload;
+mod warm;
+mod write;
 
 use std::time::{Duration, Instant};
 
 use axum::body::BodyDataStream;
-use hearth_service::error::{ApiError, ErrorKind};
+use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use plasmavmc_client::vm_transfer::{VmImport, VmImportQuery};
 use plasmavmc_core::Phase;
-use plasmavmc_hub::transfer::Item;
-use plasmavmc_image::vm::Description;
-use plasmavmc_store::WriteSet;
 use plasmavmc_store::jobs::{Task, TransferKind};
 use plasmavmc_store::records::{StartHold, VmRecord, vm_rewrite};
 use plasmavmc_store::vm::identity::Identity;
+use plasmavmc_store::{Stored, WriteSet};
 
 use self::plan::ImportPlan;
 use self::upload::Upload;
+pub(crate) use self::write::uefi_variables;
+use self::write::{POLL_INTERVAL, Parts, WAIT_TIMEOUT};
 use super::create::{self, CreationExtension};
 use super::identity;
 use crate::App;
 use crate::app::idempotency::{IdempotencyKey, IdempotentRequest};
-use crate::error::{invalid, precondition};
+use crate::error::precondition;
 use crate::jobs::{Job, Transfer, new_job};
 
 const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long to wait for the node to report the new VM, and how long to retry a contended write.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// Returns the state file that holds a VM's UEFI variables.
-pub(crate) fn uefi_variables(secure_boot: bool) -> Item {
-    let file_name = if secure_boot {
-        "efivars-secure.fd"
-    } else {
-        "efivars.fd"
-    };
-    Item::State(file_name.to_owned())
-}
 
 #[hearth_service::boxed]
 pub async fn import(
@@ -61,10 +52,10 @@ pub async fn import(
     key: &IdempotencyKey,
     body: &mut BodyDataStream,
 ) -> Result<VmImport, ApiError> {
-    let scope = app.authorize_in_project(ctx, "vmc.vm.create", project)?;
-    // Importing a VM brings in arbitrary disk contents, so it needs the same permission as importing an
-    // image.
-    app.authorize_in_project(ctx, "vmc.projectimage.import", project)?;
+    let scope = warm::authorize(app, ctx, project)?;
+    if query.warm {
+        warm::check_supported(&scope, query).await?;
+    }
     let (source, upload) = Upload::open(app, body, query.sparse).await?;
 
     // The CLI first sends a dry run with the same idempotency key. Leave `dry_run` out of the request's
@@ -76,6 +67,11 @@ pub async fn import(
         "import_vm",
         &(request, &source.name, &source.uuid, &source.disks),
     )?;
+    if query.warm
+        && let Some(report) = warm::resume(&scope, &source, query).await?
+    {
+        return Ok(report);
+    }
     if let Some(response) = idempotent.stored_response().await? {
         return Ok(response);
     }
@@ -98,13 +94,20 @@ pub async fn import(
     let work = async {
         let job_with_vm = create_held_vm(&transfer.job, ctx, &plan).await?;
         let vm = wait_until_prepared(&job_with_vm).await?;
-        write_disks(&job_with_vm, &vm, &source, upload).await?;
-        release_hold(&job_with_vm, &plan, &idempotent).await
+        if query.warm {
+            let hold = StartHold::for_warm_import(warm::fingerprint(&source, query));
+            return replace_hold(&job_with_vm, &plan, Some(hold), &idempotent).await;
+        }
+        write::write_parts(&job_with_vm, &vm, &source, upload, Parts::All).await?;
+        replace_hold(&job_with_vm, &plan, None, &idempotent).await
     };
     let report = transfer.run(Box::pin(work)).await?;
-    transfer
-        .end(Ok(format!("imported VM `{}`, which is stopped", plan.name)))
-        .await;
+    let outcome = if query.warm {
+        format!("created VM `{}` for a warm import", plan.name)
+    } else {
+        format!("imported VM `{}`, which is stopped", plan.name)
+    };
+    transfer.end(Ok(outcome)).await;
     Ok(report)
 }
 
@@ -129,6 +132,7 @@ async fn create_held_vm(job: &Job, ctx: &OpContext, plan: &ImportPlan) -> Result
             id: job.record.id,
             reason: "being imported".to_owned(),
             keep_stopped: false,
+            warm_import: None,
         });
         // The VM is created only if the job has not been cancelled.
         Ok(WriteSet::from_guards(guards.clone()))
@@ -187,95 +191,30 @@ async fn wait_until_prepared(job: &Job) -> Result<VmRecord, ApiError> {
     }
 }
 
-/// Returns the destination of each part of the upload, in the stream's order: the root disk, the data disks
-/// and the firmware state.
-fn destinations(vm: &VmRecord, source: &Description) -> impl Iterator<Item = Item> {
-    let volumes = vm
-        .volumes
-        .iter()
-        .filter(|volume| !volume.boot)
-        .map(|volume| Item::Volume(volume.id));
-    let state = [
-        uefi_variables(source.secure_boot),
-        Item::State("tpm2-00.permall".to_owned()),
-    ];
-    [Item::Root].into_iter().chain(volumes).chain(state)
-}
-
-/// Writes the upload to the VM's disks and firmware state, and commits them all at once.
-async fn write_disks(
-    job: &Job,
-    vm: &VmRecord,
-    source: &Description,
-    mut upload: Upload<'_>,
-) -> Result<(), ApiError> {
-    // The node gets the list `items`, and each write names an item by its index. `parts[index]` is where that
-    // item lies in the stream.
-    let mut items = Vec::new();
-    let mut parts = Vec::new();
-    for (item, part) in destinations(vm, source).zip(source.parts()) {
-        if part.size_bytes > 0 {
-            items.push((item, part.size_bytes));
-            parts.push(part);
-        }
-    }
-
-    let mut import = job.app.hub().import_vm(vm, &items).await?;
-    while let Some((offset, mut data)) = upload.next().await? {
-        let target = parts
-            .iter()
-            .enumerate()
-            .find(|(_, part)| (part.start..part.start + part.size_bytes).contains(&offset));
-        let (index, part) = target.ok_or_else(|| {
-            invalid(format!(
-                "the data at byte {offset} of the stream belongs to no disk"
-            ))
-        })?;
-        // Drop the bytes that lie beyond the end of this part.
-        let bytes_left_in_part = part.start + part.size_bytes - offset;
-        data.truncate(usize::try_from(bytes_left_in_part).unwrap_or(usize::MAX));
-        job.progress("importing", offset, source.stream_bytes()).await;
-        import.write(index, offset - part.start, data).await?;
-    }
-    job.begin_commit().await?;
-    import.commit().await
-}
-
-/// Removes the hold from the VM and stores the request's response in the same transaction.
-async fn release_hold(
+/// Replaces the job's hold on the VM with `hold`, and stores the request's response in the same transaction.
+async fn replace_hold(
     job: &Job,
     plan: &ImportPlan,
+    hold: Option<StartHold>,
     idempotent: &IdempotentRequest<'_>,
 ) -> Result<VmImport, ApiError> {
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    loop {
-        let view = job.vm().await?;
-        let mut vm = view.record.value.next_generation();
+    let hold = &hold;
+    let prepare = async |before: Stored<VmRecord>| {
+        let mut vm = before.value.next_generation();
         let report = plan.final_report(&vm);
-        if vm.hold.is_none() {
-            // An earlier iteration committed, but Chainfire's response was lost.
-            return Ok(report);
+        if vm.hold == *hold {
+            // An earlier attempt committed, but Chainfire's response was lost.
+            return Ok((WriteSet::default(), report));
         }
 
-        vm.hold = None;
-        // The VM was created without protection, so that a failed import could delete it.
-        vm.settings.deletion_protection |= report.settings.deletion_protection;
+        vm.hold = hold.clone();
+        // The VM is protected only when it is complete, so that a failed import can be deleted.
+        vm.settings.deletion_protection |= hold.is_none() && report.settings.deletion_protection;
         let serial_writes = identity::restore_serials(job.store(), &mut vm, &plan.identity).await?;
         let write_set = serial_writes
-            .and(vm_rewrite(&view.record, &vm)?)
+            .and(vm_rewrite(&before, &vm)?)
             .and(idempotent.write_set(&report)?);
-        match commit_unless_cancelled(job, write_set).await {
-            Ok(()) => return Ok(report),
-            Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => {
-                tokio::time::sleep(POLL_INTERVAL).await
-            }
-            Err(error) => return Err(error),
-        }
-    }
-}
-
-/// Commits `write_set` under the job's guards, without changing the job's record.
-async fn commit_unless_cancelled(job: &Job, write_set: WriteSet) -> Result<(), ApiError> {
-    job.update(write_set, &|_record, _operation| {}).await?;
-    Ok(())
+        Ok((write_set, report))
+    };
+    write::update_vm(job, |before| Box::pin(prepare(before))).await
 }

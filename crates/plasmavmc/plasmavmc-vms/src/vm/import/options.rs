@@ -17,7 +17,7 @@ use crate::vm::disk_list::{BYTES_PER_SECOND_RANGE, MIN_IOPS};
 use crate::vm::settings::MAX_STOP_TIMEOUT_S;
 use crate::vm::validate::{MAX_START_DELAY_S, MAX_START_ORDER};
 
-const UNFINALIZED: &str = "which need `hearth cluster upgrade --finalize`";
+pub(super) const UNFINALIZED: &str = "which need `hearth cluster upgrade --finalize`";
 
 impl ImportPlan {
     pub(super) async fn keep_vm_options(
@@ -108,7 +108,8 @@ impl ImportPlan {
     pub(super) fn keep_nic_options(&mut self, nic: &Nic, has_routed_node: bool, request: &mut NicCreate) {
         let Nic { name, options, .. } = nic;
         if !has_routed_node {
-            if *options != Default::default() {
+            let rate = options.ingress_bits_per_second.or(options.egress_bits_per_second);
+            if options.mtu.is_some() || rate.is_some() {
                 self.warn(format!(
                     "not kept: the MTU and rate limits of NIC {name}, which need routed networking"
                 ));

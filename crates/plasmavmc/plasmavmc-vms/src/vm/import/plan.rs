@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use feature_tables::tables::plasmavmc::DISK_LISTS;
+use feature_tables::tables::plasmavmc::{CHIPSETS_AND_NIC_DEVICES, DISK_LISTS};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, VmId};
 use iam_client::OpContext;
@@ -18,6 +18,8 @@ use plasmavmc_core::nic::MacAddress;
 use plasmavmc_image::vm::{Bus, Description, Disk, Model, Nic};
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::vm::identity::{Identity, SavedNic, is_in_use};
+use unicode_normalization::UnicodeNormalization;
+use unicode_normalization::char::is_combining_mark;
 
 use crate::error::{invalid, vm_name_taken};
 use crate::image::contents::data_disk_name;
@@ -64,11 +66,15 @@ pub(super) struct ImportPlan {
     pub(super) generation_id: Option<uuid::Uuid>,
     /// Whether the cluster allows boot indexes, disk limits and generation IDs.
     pub(super) has_disk_lists: bool,
+    /// Whether the cluster allows a chipset, and options for the card of each NIC.
+    pub(super) has_nic_devices: bool,
     pub(super) report: VmImport,
 }
 
 /// Converts arbitrary text into a valid name, such as `Windows Server 2022` into `windows-server-2022`.
-fn derived_name(text: &str) -> String {
+pub(super) fn derived_name(text: &str) -> String {
+    // A letter loses its accents, whether they are a part of its code point or follow it.
+    let text = String::from_iter(text.nfkd().filter(|c| !is_combining_mark(*c)));
     let words: Vec<&str> = text
         .split(|c: char| !c.is_ascii_alphanumeric())
         .filter(|word| !word.is_empty())
@@ -102,10 +108,19 @@ impl ImportPlan {
             identity: Identity::from_uuid(VmId::from_uuid(uuid::Uuid::now_v7())),
             generation_id: None,
             has_disk_lists: scope.allows(&DISK_LISTS).await?,
+            has_nic_devices: scope.allows(&CHIPSETS_AND_NIC_DEVICES).await?,
             report: VmImport::default(),
         };
         plan.report.warnings.clone_from(&source.warnings);
+        if query.name.is_none() && !plan.name.as_str().eq_ignore_ascii_case(&source.name) {
+            plan.warn(format!(
+                "the name `{:.80}` becomes `{}`; choose another with --name",
+                source.name.escape_debug().to_string(),
+                plan.name
+            ));
+        }
         plan.set_machine(source, query)?;
+        plan.keep_chipset(source);
         plan.keep_vm_options(scope, &source.options).await?;
         plan.add_disks(source, query)?;
         let keeps_identity = if query.new_identity {
@@ -311,25 +326,20 @@ impl ImportPlan {
                 None
             };
             self.keep_nic_options(nic, has_routed_node, &mut request);
-            if query.nic_model.is_none() {
-                self.keep_model(nic);
-            }
+            let keeps_model = query.nic_model.is_none();
+            let device = self.keep_nic_device(source, nic, index, keeps_model);
 
             let mut imported_nic = ImportedNic::default();
             imported_nic.source = nic.name.clone();
             imported_nic.source_network = nic.network.clone();
             imported_nic.network = request.network.clone();
+            imported_nic.pci_address = device.pci_address;
             imported_nic.mac = mac.map(|mac| mac.to_string());
             self.report.nics.push(imported_nic);
             self.config.nics.push(request);
         }
         if self.config.nics.is_empty() {
             self.warn("the VM gets a NIC in the shared network, because every VM has one");
-        } else {
-            self.warn(
-                "not kept: PCI addresses, so the guest may give its NICs other names; \
-                 see docs/guides/moving-from-proxmox.md",
-            );
         }
         Ok(())
     }
@@ -370,27 +380,6 @@ impl ImportPlan {
             request.mac = Some(mac.to_string());
         }
         Some(mac)
-    }
-
-    /// A VM has one model setting for all of its NICs. The first NIC decides the setting, and a later NIC
-    /// gets a warning if its model changes as a result.
-    fn keep_model(&mut self, nic: &Nic) {
-        let source_model = MODELS
-            .iter()
-            .find(|(model, _)| *model == nic.model)
-            .map(|(_, setting)| *setting);
-        let Some(vm_model) = self.config.settings.nic_model else {
-            self.config.settings.nic_model = source_model;
-            return;
-        };
-        if vm_model == NicModel::E1000 {
-            // With this setting only the first NIC is an e1000. The hypervisor emulates the others as e1000e.
-            if nic.model != Model::E1000e {
-                self.warn(format!("NIC {} becomes an e1000e", nic.name));
-            }
-        } else if source_model != Some(vm_model) {
-            self.warn(format!("NIC {} gets the model of the first NIC", nic.name));
-        }
     }
 
     /// Chooses a NIC's network; `None` is the shared network. The candidates are, in this order:
@@ -514,4 +503,22 @@ fn network_map<'a>(text: &'a str, nics: &[Nic]) -> Result<BTreeMap<&'a str, &'a 
         }
     }
     Ok(map)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_derived_name_keeps_the_letters_of_any_spelling() {
+        for (source, expected) in [
+            ("Windows Server 2022", "windows-server-2022"),
+            ("B\u{fc}ro-Caf\u{e9}", "buro-cafe"),
+            ("Bu\u{308}ro-Cafe\u{301}", "buro-cafe"),
+            ("\u{ff57}eb\u{a0}1", "web-1"),
+            ("100", "vm-100"),
+        ] {
+            assert_eq!(derived_name(source), expected);
+        }
+    }
 }

@@ -17,6 +17,8 @@ use crate::volume::contents::body::BlockReader;
 
 pub(super) enum Upload<'a> {
     Streamed(Box<BlockReader<'a>>),
+    /// Chunks that have already been received and verified.
+    Buffered(std::vec::IntoIter<(u64, Bytes)>),
     Stored {
         stream: Stream,
         /// Keeps the unpacked files until the import ends.
@@ -70,10 +72,23 @@ impl<'a> Upload<'a> {
         Ok((vm, Self::Streamed(Box::new(blocks))))
     }
 
+    /// Receives the rest of an upload that has only firmware state, whose size is bounded.
+    pub(super) async fn buffer_firmware_state(mut self, vm: &Description) -> Result<Self, ApiError> {
+        let mut chunks = Vec::new();
+        while let Some((offset, data)) = self.next().await? {
+            if offset < vm.firmware_state_offset() {
+                return Err(invalid("the VM stream of a cutover must not contain disk data"));
+            }
+            chunks.push((offset, data));
+        }
+        Ok(Self::Buffered(chunks.into_iter()))
+    }
+
     /// Returns the next chunk and its offset, or `None` once the whole upload has been received and verified.
     pub(super) async fn next(&mut self) -> Result<Option<(u64, Bytes)>, ApiError> {
         match self {
             Self::Streamed(blocks) => blocks.next().await.map_err(with_retry_hint),
+            Self::Buffered(chunks) => Ok(chunks.next()),
             Self::Stored { stream, .. } => {
                 // Move the stream into the blocking task, and take it back afterwards.
                 let mut owned_stream = std::mem::take(stream);

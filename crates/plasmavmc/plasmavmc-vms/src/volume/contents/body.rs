@@ -150,7 +150,7 @@ impl<'a> BlockReader<'a> {
     }
 
     /// Returns the next piece of data and its offset, or `None` at the end of the body.
-    async fn next_extent(&mut self) -> Result<Option<(u64, Bytes)>, ApiError> {
+    pub(crate) async fn next_extent(&mut self) -> Result<Option<(u64, Bytes)>, ApiError> {
         if let Some(extent) = self.pending_extent.take() {
             return Ok(Some(extent));
         }

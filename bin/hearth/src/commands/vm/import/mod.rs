@@ -3,30 +3,26 @@
 //! A blocking thread opens the source and sends back the VM's description. The server validates that
 //! description in a dry run, and only then does the thread unpack the disks for the upload.
 
-use std::io;
+mod body;
+mod compare;
+mod warm;
+
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::Result;
-use futures::{StreamExt, stream};
 use hearth_types::Name;
-use plasmavmc_client::sparse::Encoder;
 use plasmavmc_client::vm_transfer::{VmImport, VmImportQuery};
 use plasmavmc_image::vm::{Description, Lookup, Source, Stream};
-use plasmavmc_image::{ImportError, Limits, Options};
-use tokio::sync::{mpsc, oneshot};
+use plasmavmc_image::{ImportError, Limits, Options, Writers};
+use tokio::sync::oneshot;
 
 use crate::cli::vm::{settings, transfer};
 use crate::commands::env::Env;
-use crate::commands::file_transfer::show_progress;
 use crate::commands::input::local_disk;
-use crate::output::{Progress, bytes, format_labels, note};
+use crate::output::{bytes, format_labels, note};
 
-/// While the source yields only zeros, which are not sent, a keep-alive is sent at this interval.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// How far the encoder may run ahead of the upload.
-const MAX_QUEUED_CHUNKS: usize = 4;
 /// What the error of a server up to release 42771329 says about a description with options.
 const RELEASED_SERVERS_REFUSAL: &str = "unknown field `options`";
 /// Generous local limits. The server enforces the real ones.
@@ -46,6 +42,11 @@ pub(super) async fn run(env: &Env, project: &Name, args: transfer::VmImport) -> 
             .map(|(name, file)| (name.clone(), PathBuf::from(file)))
             .collect(),
         skipped: args.skip_disk.iter().cloned().collect(),
+        writers: if args.sync {
+            Writers::Allowed
+        } else {
+            Writers::Refused
+        },
     };
 
     // Start the reader, and validate the description that it sends. If it sends none, it has failed, and its
@@ -54,8 +55,9 @@ pub(super) async fn run(env: &Env, project: &Name, args: transfer::VmImport) -> 
     let (approval_tx, approval_rx) = oneshot::channel();
     let file = args.file.clone();
     let work_dir = directory.path().to_owned();
+    let is_cutover = args.cutover;
     let reader = tokio::task::spawn_blocking(move || {
-        read_source(&file, &work_dir, &lookup, description_tx, approval_rx)
+        read_source(&file, &work_dir, &lookup, is_cutover, description_tx, approval_rx)
     });
     let mut server_knows_options = true;
     if let Ok(mut description) = description_rx.await {
@@ -70,6 +72,9 @@ pub(super) async fn run(env: &Env, project: &Name, args: transfer::VmImport) -> 
             }
             plan => plan?,
         };
+        if args.cutover {
+            warm::check_begun(env, project, &plan).await?;
+        }
         if args.dry_run {
             return show(env, &plan);
         }
@@ -83,7 +88,20 @@ pub(super) async fn run(env: &Env, project: &Name, args: transfer::VmImport) -> 
     if !server_knows_options {
         description.drop_options();
     }
-    let imported = upload(env, project, &query_from_args(&args), description, contents).await?;
+    let query = query_from_args(&args);
+    if query.warm {
+        let vm = upload(env, project, &query, description.clone(), Stream::default()).await?;
+        let import = warm::WarmImport::new(env, project, description, vm)?;
+        let report = if args.cutover {
+            import.cut_over(contents, !args.no_start).await?
+        } else {
+            import.sync(contents).await?
+        };
+        let mut fields = fields(&report.vm);
+        fields.push(("sent", bytes(report.sent_bytes)));
+        return env.out.show(&report, &fields);
+    }
+    let imported = upload(env, project, &query, description, contents).await?;
     show(env, &imported)?;
     note(format!(
         "imported the VM `{0}`; keep its original off, and run `hearth vm start {0}`",
@@ -106,6 +124,7 @@ fn query_from_args(args: &transfer::VmImport) -> VmImportQuery {
     query.nic_model = args.nic_model;
     query.new_identity = args.new_identity;
     query.sparse = true;
+    query.warm = args.sync || args.cutover;
     query
 }
 
@@ -114,6 +133,7 @@ fn read_source(
     file: &Path,
     work_dir: &Path,
     lookup: &Lookup,
+    is_cutover: bool,
     description_tx: oneshot::Sender<Description>,
     approval_rx: oneshot::Receiver<()>,
 ) -> Result<(Description, Stream), ImportError> {
@@ -125,6 +145,9 @@ fn read_source(
     };
     note(format!("reading `{}`", file.display()));
     let source = Source::open(file, &options, Some(lookup))?;
+    if is_cutover {
+        source.check_not_locked_by_vmware()?;
+    }
     for (disk, path) in source.files() {
         note(format!("{disk}: {}", path.display()));
     }
@@ -145,45 +168,19 @@ async fn upload(
 ) -> Result<VmImport> {
     // Create a new client, because the access token may have expired while the disks were unpacked.
     let client = env.plasmavmc().await?;
-    let (sender, mut receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
-    let encoder = tokio::task::spawn_blocking(move || encode(&description, contents, &sender));
-    let chunks = stream::poll_fn(move |context| receiver.poll_recv(context));
-    let body = chunks.map(|chunk: Vec<u8>| Ok(chunk.into()));
-    let result = client.import_vm(project, query, body.boxed()).await;
-    // Prefer the encoder's error: the server sees a read failure only as a truncated stream.
-    if encoder.is_finished() {
-        encoder.await??;
-    }
-    Ok(result?)
-}
-
-/// Encodes the VM's header and disks as a sparse stream and sends it in chunks. Stops early if the request
-/// has ended.
-fn encode(description: &Description, mut contents: Stream, sender: &mpsc::Sender<Vec<u8>>) -> io::Result<()> {
-    let total = description.stream_bytes();
-    let mut encoder = Encoder::new(total);
-    let mut progress = Progress::new();
-    let mut sent_at = Instant::now();
-    // Sending fails once the request has ended and dropped the receiver.
-    let send = |bytes: &[u8]| sender.blocking_send(bytes.to_vec()).is_ok();
-    let mut is_request_open = send(&encoder.extent(0, &description.header()));
-    while is_request_open && let Some((offset, data)) = contents.read()? {
-        show_progress(&mut progress, "uploading the disks", offset, total);
-        // An extent of only zeros is encoded as nothing.
-        let mut encoded = encoder.extent(offset, &data);
-        if encoded.is_empty() && sent_at.elapsed() > KEEP_ALIVE_INTERVAL {
-            encoded = encoder.keep_alive(offset);
-        }
-        if !encoded.is_empty() {
-            is_request_open = send(&encoded);
-            sent_at = Instant::now();
-        }
-    }
-    send(&encoder.finish());
-    Ok(())
+    let (imported, ()) = body::send(
+        move |sender| body::encode_vm(&description, contents, sender),
+        |body| client.import_vm(project, query, body),
+    )
+    .await?;
+    Ok(imported)
 }
 
 fn show(env: &Env, import: &VmImport) -> Result<()> {
+    env.out.show(import, &fields(import))
+}
+
+fn fields(import: &VmImport) -> Vec<(&str, String)> {
     let mut fields = vec![
         ("name", import.name.clone()),
         ("cpus", import.vcpus.to_string()),
@@ -209,8 +206,14 @@ fn show(env: &Env, import: &VmImport) -> Result<()> {
     for nic in &import.nics {
         let network = nic.network.as_deref().unwrap_or("shared");
         let mac = nic.mac.as_deref().unwrap_or("new MAC address");
-        fields.push((&nic.source, format!("{} -> {network}, {mac}", nic.source_network)));
+        let mut details = vec![format!("{} -> {network}", nic.source_network), mac.to_owned()];
+        details.extend(
+            nic.pci_address
+                .iter()
+                .map(|address| format!("PCI address {address}")),
+        );
+        fields.push((&nic.source, details.join(", ")));
     }
     fields.extend(import.warnings.iter().map(|warning| ("warning", warning.clone())));
-    env.out.show(import, &fields)
+    fields
 }
