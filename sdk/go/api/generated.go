@@ -899,6 +899,12 @@ type DiskMove struct {
 	Pool  *string `json:"pool,omitzero"`
 }
 
+type DiskOptions struct {
+	BootIndex         *int64 `json:"boot_index,omitzero"`
+	MaxIops           *int64 `json:"max_iops,omitzero"`
+	MaxBytesPerSecond *int64 `json:"max_bytes_per_second,omitzero"`
+}
+
 type FloatingIp struct {
 	Name        string            `json:"name"`
 	Pool        string            `json:"pool"`
@@ -1138,6 +1144,9 @@ type Nic struct {
 	EgressBitsPerSecond  *int64           `json:"egress_bits_per_second,omitzero"`
 	TrunkVlans           []int64          `json:"trunk_vlans,omitzero"`
 	Unfiltered           *bool            `json:"unfiltered,omitzero"`
+	Model                *string          `json:"model,omitzero"`
+	PciAddress           *string          `json:"pci_address,omitzero"`
+	BootIndex            *int64           `json:"boot_index,omitzero"`
 }
 
 type NicCreate struct {
@@ -1153,6 +1162,9 @@ type NicCreate struct {
 	Ipv6Address          *string          `json:"ipv6_address,omitzero"`
 	TrunkVlans           []int64          `json:"trunk_vlans,omitzero"`
 	Unfiltered           *bool            `json:"unfiltered,omitzero"`
+	Model                *string          `json:"model,omitzero"`
+	PciAddress           *string          `json:"pci_address,omitzero"`
+	BootIndex            *int64           `json:"boot_index,omitzero"`
 }
 
 type NicUpdate struct {
@@ -1167,6 +1179,9 @@ type NicUpdate struct {
 	MAC                  *string          `json:"mac,omitzero"`
 	TrunkVlans           []int64          `json:"trunk_vlans,omitzero"`
 	Unfiltered           *bool            `json:"unfiltered,omitzero"`
+	Model                *string          `json:"model,omitzero"`
+	PciAddress           *string          `json:"pci_address,omitzero"`
+	BootIndex            *int64           `json:"boot_index,omitzero"`
 }
 
 type Operation struct {
@@ -1300,6 +1315,7 @@ type Vm struct {
 	Restart        *string           `json:"restart,omitzero"`
 	Hypervisor     *string           `json:"hypervisor,omitzero"`
 	DataDisks      []VmDataDisk      `json:"data_disks,omitzero"`
+	Disks          []VmDisk          `json:"disks,omitzero"`
 	Cdroms         []Cdrom           `json:"cdroms,omitzero"`
 	Settings       *VmSettings       `json:"settings,omitzero"`
 	DesiredPower   string            `json:"desired_power"`
@@ -1359,11 +1375,18 @@ type VmCreate struct {
 	Kernel         *string           `json:"kernel,omitzero"`
 	TTLS           *int64            `json:"ttl_s,omitzero"`
 	Container      *Container        `json:"container,omitzero"`
+	Disks          []DiskOptions     `json:"disks,omitzero"`
 }
 
 type VmDataDisk struct {
 	Volume    string `json:"volume"`
 	SizeBytes int64  `json:"size_bytes"`
+}
+
+type VmDisk struct {
+	BootIndex         *int64 `json:"boot_index,omitzero"`
+	MaxIops           *int64 `json:"max_iops,omitzero"`
+	MaxBytesPerSecond *int64 `json:"max_bytes_per_second,omitzero"`
 }
 
 type VmFloatingIp struct {
@@ -1414,6 +1437,9 @@ type VmSettings struct {
 	StartDelayS        *int64   `json:"start_delay_s,omitzero"`
 	ShutdownTimeoutS   *int64   `json:"shutdown_timeout_s,omitzero"`
 	CdromDrives        *int64   `json:"cdrom_drives,omitzero"`
+	Chipset            *string  `json:"chipset,omitzero"`
+	HugePages          *string  `json:"huge_pages,omitzero"`
+	PinnedCpus         *bool    `json:"pinned_cpus,omitzero"`
 }
 
 type VmStop struct {
@@ -1437,6 +1463,7 @@ type VmUpdate struct {
 	Groups         []string           `json:"groups,omitzero"`
 	NodeSelector   map[string]string  `json:"node_selector,omitzero"`
 	DataDisks      []DataDisk         `json:"data_disks,omitzero"`
+	Disks          []DiskOptions      `json:"disks,omitzero"`
 }
 
 type Volume struct {

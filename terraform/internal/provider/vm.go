@@ -15,7 +15,7 @@ import (
 var vms = &kind[vm, *vm]{
 	name: "vm", description: "A virtual machine.", lookup: []string{"project", "name"},
 	writeOnly: []string{"ssh_keys", "user_data", "user_data_base64", "reboot_after_update", "wait_for", "clone", "clone_snapshot", "data_disks", "name_prefix", "source_id",
-		"ttl", "container"},
+		"ttl", "container", "disk_options"},
 	holdsData: true, rebuilds: plansRebuild, replacedBy: otherContainerImage, complete: withGeneratedName,
 	dependsOnOthers: []string{"network", "address", "mac", "security_groups", "placement_groups", "devices", "cdroms"},
 	derived: map[string][]string{
@@ -31,6 +31,9 @@ var vms = &kind[vm, *vm]{
 		"clone":            cloneAttribute,
 		"clone_snapshot":   requiring(text(optional, "The snapshot to clone. Default: the present state."), "clone"),
 		"data_disks":       sizeList("Sizes of volumes that are created with it. They can only grow."),
+		"disk_options":     diskOptionsAttribute,
+		"nic_pci_address":  text(chosen, "PCI address of its primary NIC. If it is empty, the node chooses."),
+		"nic_boot_index":   number(chosen, "Place of its primary NIC in the boot order. With 0, it does not boot from it."),
 		"description":      text(chosen, "Notes."),
 		"wait_for":         oneOf(text(optional, "What an apply that starts it waits for. Default: its address."), "running", "boot", "guest"),
 		"mac":              text(chosen, "MAC address of its primary NIC. Default: a generated one.", equivalent(strings.ToLower)),
@@ -59,12 +62,15 @@ var vms = &kind[vm, *vm]{
 		"running":             flag(true, "Whether it is powered on."),
 		"reboot_after_update": boolean(optional, "Reboot it when an update cannot be applied to the running guest."),
 		"deletion_protection": flag(false, "Refuse to delete it."),
+		"chipset":             oneOf(text(chosen, "Chipset."), "q35", "i440fx"),
+		"huge_pages":          oneOf(text(optional, "Size of the node's huge pages that hold its memory."), "2MiB", "1GiB"),
+		"pinned_cpus":         flag(false, "Run each vCPU on a host CPU of its own."),
 		"firmware":            oneOf(text(chosen, "Firmware."), "bios", "uefi"),
 		"secure_boot":         boolean(chosen, "UEFI Secure Boot."),
 		"tpm":                 boolean(chosen, "An emulated TPM 2.0."),
 		"os":                  oneOf(text(chosen, "The guest's operating system."), "linux", "windows", "other"),
 		"disk_bus":            oneOf(text(chosen, "Bus of the root disk."), "virtio", "sata", "scsi", "pvscsi"),
-		"nic_model":           oneOf(text(chosen, "Model of the network card."), "virtio", "e1000", "e1000e", "vmxnet3"),
+		"nic_model":           oneOf(text(chosen, "Model of the NICs that have none of their own."), "virtio", "e1000", "e1000e", "vmxnet3"),
 		"volume_buses":        textList(chosen, "Buses of the volumes, in the order of attachment; the last applies to all further ones."),
 		"cloud_init":          boolean(chosen, "Whether the guest gets a cloud-init drive."),
 		"devices":             textList(optional, "Names of device mappings; it gets one device for each."),
@@ -106,6 +112,9 @@ type vm struct {
 	Clone             *string           `tfsdk:"clone"`
 	CloneSnapshot     *string           `tfsdk:"clone_snapshot"`
 	DataDisks         []string          `tfsdk:"data_disks"`
+	DiskOptions       []diskOptions     `tfsdk:"disk_options"`
+	NICPCIAddress     *string           `tfsdk:"nic_pci_address"`
+	NICBootIndex      *int64            `tfsdk:"nic_boot_index"`
 	Description       *string           `tfsdk:"description"`
 	WaitFor           *string           `tfsdk:"wait_for"`
 	MAC               *string           `tfsdk:"mac"`
@@ -144,6 +153,9 @@ type vm struct {
 // hardware is the API's `settings`.
 type hardware struct {
 	DeletionProtection bool     `tfsdk:"deletion_protection"`
+	Chipset            *string  `tfsdk:"chipset"`
+	HugePages          *string  `tfsdk:"huge_pages"`
+	PinnedCPUs         *bool    `tfsdk:"pinned_cpus"`
 	Firmware           *string  `tfsdk:"firmware"`
 	SecureBoot         *bool    `tfsdk:"secure_boot"`
 	TPM                *bool    `tfsdk:"tpm"`
@@ -171,6 +183,7 @@ func (h *hardware) settings() *api.VmSettings {
 		DiskBus: h.DiskBus, NICModel: h.NICModel, BootOrder: h.BootOrder, CPUModel: h.CPUModel, MachineType: h.MachineType,
 		MaxVcpus: h.MaxVcpus, MaxMemoryBytes: toBytes(h.MaxMemory), CdromDrives: h.CdromDrives,
 		StartOrder: h.StartOrder, StartDelayS: h.StartDelay, ShutdownTimeoutS: h.ShutdownTimeout,
+		Chipset: h.Chipset, HugePages: h.HugePages, PinnedCpus: nonZero(value(h.PinnedCPUs)),
 	}
 }
 
@@ -181,6 +194,7 @@ func hardwareOf(s api.VmSettings) hardware {
 		DiskBus: s.DiskBus, NICModel: s.NICModel, BootOrder: s.BootOrder, CPUModel: s.CPUModel, MachineType: s.MachineType,
 		MaxVcpus: s.MaxVcpus, MaxMemory: fromBytes(s.MaxMemoryBytes), CdromDrives: s.CdromDrives,
 		StartOrder: s.StartOrder, StartDelay: s.StartDelayS, ShutdownTimeout: s.ShutdownTimeoutS,
+		Chipset: s.Chipset, HugePages: s.HugePages, PinnedCPUs: ptr(value(s.PinnedCpus)),
 	}
 }
 
@@ -225,6 +239,9 @@ func (v *vm) read(ctx context.Context, s *session) error {
 	if v.Pool != nil {
 		v.Pool = ptr(cmp.Or(value(found.Pool), "default"))
 	}
+	primary := value(nicOf(found, 0))
+	v.NICPCIAddress, v.NICBootIndex = ptr(value(primary.PciAddress)), ptr(value(primary.BootIndex))
+	v.readDiskOptions(found)
 	v.readLabels(found.Labels)
 	v.Cdroms = nil
 	for _, cdrom := range found.Cdroms {

@@ -37,8 +37,10 @@ func (v *vm) createFromDisk(ctx context.Context, s *session) error {
 		return err
 	}
 	var nics []api.NicCreate
-	if v.Address != nil || v.MAC != nil {
-		nics = []api.NicCreate{{Index: ptr[int64](0), Address: v.Address, MAC: v.MAC}}
+	primary := api.NicCreate{Address: v.Address, MAC: v.MAC, PciAddress: nonZero(value(v.NICPCIAddress)), BootIndex: nonZero(value(v.NICBootIndex))}
+	if differs(primary, api.NicCreate{}) {
+		primary.Index = ptr[int64](0)
+		nics = []api.NicCreate{primary}
 	}
 	created, err := s.CreateVM(ctx, project, api.VmCreate{
 		Name: v.Name, Image: image, BootVolume: bootVolume, VolumeClass: v.VolumeClass, Pool: v.Pool, Cdroms: v.Cdroms,
@@ -48,6 +50,7 @@ func (v *vm) createFromDisk(ctx context.Context, s *session) error {
 		Hypervisor: v.Hypervisor, HA: &v.HA, Restart: v.RestartPolicy, Start: &v.Running, Nics: nics,
 		Description: changedFromZero(v.Description, nil),
 		DataDisks:   convert(v.DataDisks, dataDiskOfSize),
+		Disks:       convert(v.DiskOptions, diskOptions.request),
 		Kernel:      v.Kernel, Container: v.Container.request(), TTLS: v.TTL,
 	})
 	if err != nil {

@@ -26,6 +26,9 @@ var vmNics = &kind[vmNic, *vmNic]{
 		"address":                 text(chosen, "IPv4 address. Default: a free one."),
 		"mac":                     text(chosen, "MAC address. Default: a generated one.", equivalent(strings.ToLower)),
 		"security_groups":         allowList("Security groups.", "the project's `default` group"),
+		"model":                   oneOf(text(chosen, "Model of the card. Default: the VM's `nic_model`."), "virtio", "e1000", "e1000e", "vmxnet3"),
+		"pci_address":             text(chosen, "PCI address of the card. If it is empty, the node chooses."),
+		"boot_index":              number(chosen, "Its place in the boot order. With 0, the VM does not boot from it."),
 		"mtu":                     number(optional, "The MTU that DHCP announces. Default: that of its network."),
 		"ingress_bits_per_second": number(optional, "Limit of the traffic to the guest."),
 		"egress_bits_per_second":  number(optional, "Limit of the traffic from the guest."),
@@ -58,6 +61,9 @@ type vmNic struct {
 	Address          *string          `tfsdk:"address"`
 	MAC              *string          `tfsdk:"mac"`
 	SecurityGroups   []string         `tfsdk:"security_groups"`
+	Model            *string          `tfsdk:"model"`
+	PCIAddress       *string          `tfsdk:"pci_address"`
+	BootIndex        *int64           `tfsdk:"boot_index"`
 	MTU              *int64           `tfsdk:"mtu"`
 	Ingress          *int64           `tfsdk:"ingress_bits_per_second"`
 	Egress           *int64           `tfsdk:"egress_bits_per_second"`
@@ -123,6 +129,7 @@ func (n *vmNic) create(ctx context.Context, s *session) error {
 			Index: &n.Index, Network: n.Network, Address: n.Address, MAC: n.MAC, SecurityGroups: n.SecurityGroups,
 			AllowedAddresses: n.allowed(), MTU: n.MTU, IngressBitsPerSecond: n.Ingress, EgressBitsPerSecond: n.Egress,
 			Ipv6Address: n.IPv6Address, TrunkVlans: nonEmpty(n.TrunkVLANs), Unfiltered: n.unfilteredUnless(false),
+			Model: n.Model, PciAddress: nonZero(value(n.PCIAddress)), BootIndex: nonZero(value(n.BootIndex)),
 		})
 	})
 }
@@ -147,6 +154,7 @@ func (n *vmNic) read(ctx context.Context, s *session) error {
 	n.Network, n.Address, n.IPv6Address, n.MAC = found.Network, found.Address, found.Ipv6Address, &found.MAC
 	n.SecurityGroups, n.MTU = withoutDefault(found.SecurityGroups), found.MTU
 	n.TrunkVLANs, n.Unfiltered = nonEmpty(found.TrunkVlans), ptr(value(found.Unfiltered))
+	n.Model, n.PCIAddress, n.BootIndex = found.Model, ptr(value(found.PciAddress)), ptr(value(found.BootIndex))
 	n.Ingress, n.Egress = found.IngressBitsPerSecond, found.EgressBitsPerSecond
 	n.AllowedAddresses = convert(found.AllowedAddresses, func(a api.AllowedAddress) allowedAddress { return allowedAddress(a) })
 	return nil
@@ -171,6 +179,8 @@ func (n *vmNic) update(ctx context.Context, s *session, old *vmNic) error {
 			Network: changed(ptr(value(n.Network)), ptr(value(old.Network))), Address: changed(n.Address, old.Address),
 			Ipv6Address: changed(n.IPv6Address, old.IPv6Address), MAC: changed(n.MAC, old.MAC),
 			TrunkVlans: vlans, Unfiltered: n.unfilteredUnless(value(old.Unfiltered)),
+			Model: changed(n.Model, old.Model), PciAddress: changedFromZero(n.PCIAddress, old.PCIAddress),
+			BootIndex: changedFromZero(n.BootIndex, old.BootIndex),
 		})
 	})
 }

@@ -25,6 +25,7 @@ func (v *vm) update(ctx context.Context, s *session, old *vm) error {
 	isRebuild, err := v.needsRebuild(ctx, s, old, now)
 	patch := v.patch(old)
 	patch.DataDisks = v.dataDiskChange(s, old, now)
+	patch.Disks = v.diskOptionsChange(old, now)
 	// step makes a change and waits for it, unless an earlier one has failed.
 	step := func(isNeeded bool, change func() (*api.Vm, error)) {
 		if isNeeded && err == nil {
@@ -94,9 +95,11 @@ func (v *vm) update(ctx context.Context, s *session, old *vm) error {
 
 func (v *vm) nicPatch(old *vm) api.NicUpdate {
 	return api.NicUpdate{
-		Network: changed(ptr(value(v.Network)), ptr(value(old.Network))),
-		Address: changed(v.Address, old.Address),
-		MAC:     changed(v.MAC, old.MAC),
+		Network:    changed(ptr(value(v.Network)), ptr(value(old.Network))),
+		Address:    changed(v.Address, old.Address),
+		MAC:        changed(v.MAC, old.MAC),
+		PciAddress: changedFromZero(v.NICPCIAddress, old.NICPCIAddress),
+		BootIndex:  changedFromZero(v.NICBootIndex, old.NICBootIndex),
 	}
 }
 
@@ -151,7 +154,7 @@ func (v *vm) patch(old *vm) api.VmUpdate {
 	}
 	settings, before := asMap(v.settings()), asMap(old.settings())
 	// Removing one of these from the configuration unsets it. The others keep their value.
-	for _, name := range []string{"start_order", "start_delay_s", "shutdown_timeout_s", "devices", "no_cloud_init"} {
+	for _, name := range []string{"start_order", "start_delay_s", "shutdown_timeout_s", "devices", "no_cloud_init", "huge_pages", "pinned_cpus"} {
 		if _, isSet := settings[name]; !isSet {
 			settings[name] = nil
 		}

@@ -101,6 +101,7 @@ pub(super) const VM_EDITS: &[AttributeEdit] = &[
     ("address", |editor, vm| editor.address_for(vm)),
     ("boot_order", |_, _| json!(["disk"])),
     ("cdrom_drives", |_, _| json!(2)),
+    ("chipset", |_, _| json!("q35")),
     ("cloud_init", |_, vm| toggled(&vm["cloud_init"])),
     ("cpu_model", |_, _| json!("qemu64")),
     ("data_disks", |editor, _| json!([editor.with_next_number("#MiB")])),
@@ -108,6 +109,10 @@ pub(super) const VM_EDITS: &[AttributeEdit] = &[
         editor.with_next_number("note #").into()
     }),
     ("disk_bus", |_, _| json!("scsi")),
+    (
+        "disk_options",
+        |editor, _| json!([{"max_iops": 1000 + editor.next_number()}]),
+    ),
     ("disk_size", |editor, _| {
         editor.with_next_number("${512 + #}MiB").into()
     }),
@@ -134,7 +139,9 @@ pub(super) const VM_EDITS: &[AttributeEdit] = &[
     ("memory", |_, _| json!("192MiB")),
     ("name", |editor, _| editor.with_next_number("vm#").into()),
     ("network", |editor, _| editor.random_reference("network").into()),
+    ("nic_boot_index", |_, _| json!(9)),
     ("nic_model", |_, _| json!("e1000")),
+    ("nic_pci_address", |_, _| json!("05:00.0")),
     // The test gives its three nodes the labels `rack=1` to `rack=3`.
     (
         "node_selector",
@@ -174,7 +181,7 @@ pub(super) const OTHER_VM_ATTRIBUTES: &[(&str, &str)] = &[
         "it excludes an attribute that the VMs have",
     ),
     (
-        "cdroms devices pool secure_boot tpm",
+        "cdroms devices huge_pages pinned_cpus pool secure_boot tpm",
         "it needs something that the test's nodes lack",
     ),
     ("deletion_protection", "it would refuse later edits"),

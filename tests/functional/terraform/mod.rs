@@ -9,6 +9,7 @@ mod ansible;
 mod containers;
 mod edits;
 mod guests;
+mod hardware;
 mod lan;
 mod plan_checks;
 mod random;
