@@ -53,24 +53,23 @@ test('each operation is reachable, or exempt with a reason', (t) => {
 });
 
 const BINARY = { user_data_base64: 'another encoding of `user_data`' };
-const DISK_OPTIONS = { disks: 'no form has boot indexes or I/O limits; `hearth vm disk update` sets them' };
+const NIC_CARDS = { nic_devices: 'the forms of each NIC set its entry' };
 /** For each request: the declarations that fill it in, and the fields that they leave out, with the reason. */
 const VM_REQUESTS = [
-  ['VmCreate', ['createRequest', 'NODE_REQUIREMENTS'], { ...BINARY, ...DISK_OPTIONS }],
+  ['VmCreate', ['createRequest', 'NODE_REQUIREMENTS'], BINARY],
   [
     'VmUpdate',
-    ['EditDialog'],
+    ['EditDialog', 'DiskOptionsDialog'],
     {
       ...BINARY,
-      ...DISK_OPTIONS,
       data_disks: 'the Disks tab adds, grows and detaches each volume',
-      new_generation_id: 'no form has it; `hearth vm update --new-generation-id` sets it',
     },
   ],
-  ['VmSettings', ['HARDWARE', 'STARTUP', 'createRequest']],
-  ['VmSettings', ['HARDWARE', 'STARTUP', 'EditDialog']],
-  ['NicCreate', ['AddNic', 'changes', 'FILTERING']],
-  ['NicUpdate', ['EditNic', 'changes', 'FILTERING']],
+  ['VmSettings', ['HARDWARE', 'STARTUP', 'createRequest'], NIC_CARDS],
+  ['VmSettings', ['HARDWARE', 'STARTUP', 'EditDialog'], NIC_CARDS],
+  ['DiskOptions', ['DISK_OPTIONS'], { bus: 'the hardware form has the buses of all disks' }],
+  ['NicCreate', ['AddNic', 'changes', 'FILTERING', 'CARD']],
+  ['NicUpdate', ['EditNic', 'changes', 'FILTERING', 'CARD']],
 ];
 
 test('each setting of a VM is in its forms', () => {

@@ -77,6 +77,7 @@ export const EXEMPT = {
     'aegis * /v1/whoami/sessions*',
     'aegis * /v1/whoami/ssh-keys*',
   ],
+  'a warm import, which reads the disks of a running VM on its own host': [`plasmavmc POST ${VM}/import/*`],
   'protocols for other programs: OAuth, AuthZEN and the PowerDNS API': [
     'aegis GET /.well-known/*',
     'aegis GET /jwks.json',

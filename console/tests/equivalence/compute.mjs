@@ -162,6 +162,7 @@ export const cases = [
     open: ['Edit hardware'],
     imports: true,
     fields: {
+      Chipset: 'i440fx',
       Firmware: 'uefi',
       'Boot order': 'Disk only',
       'Root disk bus': 'sata',
@@ -199,7 +200,15 @@ export const cases = [
   ofVm('nics', {
     form: 'vms/AddNic',
     open: ['Add NIC'],
-    fields: { Network: 'lan', 'Inbound (Mbit/s)': '50', 'Trunk VLANs': '10, 20', Unfiltered: true },
+    fields: {
+      Network: 'lan',
+      'Inbound (Mbit/s)': '50',
+      'Trunk VLANs': '10, 20',
+      Unfiltered: true,
+      Model: 'e1000e',
+      'PCI address': '02:00.0',
+      'Boot index': '2',
+    },
   }),
   ofVm('nics', {
     form: 'vms/EditNic',
@@ -207,6 +216,13 @@ export const cases = [
     imports: true,
     before: 'hearth vm nic add one --network back --mtu 1300 --wait',
     fields: { ssh: true, default: false, MTU: '', 'New IPv4 address': '10.5.0.77', 'Allowed addresses': '10.5.0.200' },
+  }),
+  ofVm('disks', {
+    form: 'vms/DiskOptionsDialog',
+    open: [['Boot index and limits', 'Root disk']],
+    imports: true,
+    before: 'hearth vm disk update one 1 --boot-index 4 --wait',
+    fields: { 'Boot index': '', 'IOPS limit': '500' },
   }),
   ofVm('disks', { form: 'vms/InsertDialog', open: ['Insert ISO'], fields: { Image: 'cd' } }),
   ofVm('disks', { form: 'vms/AttachDialog', open: ['Attach volume'], fields: { Volume: 'data' }, ...withVolume }),

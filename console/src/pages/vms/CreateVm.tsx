@@ -38,7 +38,7 @@ import { EMPTY_CONTAINER } from './containerForm';
 import { DisksCard, NetworkCard } from './createFields';
 import { Placement } from './Placement';
 import { imagesQuery, isContainerImage, isIso, isKernel, names, placementGroupsQuery, volumesQuery } from './queries';
-import { NODE_REQUIREMENTS, STARTUP, SYSTEMS, useHardware } from './settings';
+import { DISK_OPTIONS, NODE_REQUIREMENTS, STARTUP, SYSTEMS, useHardware } from './settings';
 import { command, track, vmPage } from './vm';
 import {
   createCommand,
@@ -154,11 +154,16 @@ function CreateForm({
   const startup = useSettings(STARTUP);
   const node = useSettings<Partial<Vmc['VmCreate']>>({ ...NODE_REQUIREMENTS, ...(container && { hypervisor: false }) });
   const hasFirmware = !container && (node.values.hypervisor ?? 'kvm') === 'kvm';
+  const rootDisk = useSettings<Vmc['DiskOptions']>(hasFirmware ? { ...DISK_OPTIONS, boot_index: false } : {});
   const shown = hasFirmware ? { ...values, kernel: '' } : values;
-  const body = { ...createRequest(shown, image, { ...hardware.values, ...startup.values }), ...node.values };
+  const body = {
+    ...createRequest(shown, image, { ...hardware.values, ...startup.values }, rootDisk.values),
+    ...node.values,
+  };
   const ip = values.ipPool ? { name: body.name, pool: values.ipPool, vm: body.name } : undefined;
   const commands = [createCommand(project, body, profileKeys, [hardware.flags, startup.flags, node.flags])];
   const blocks = [vmBlock(project, body)];
+  if (body.disks) commands.push(command({ project }, 'vm', 'disk', 'update', body.name || 'NAME', 1, rootDisk.flags));
   if (ip) {
     commands.push(command({ project }, 'floating-ip', 'create', ip.name, flag('pool', ip.pool), flag('vm', ip.vm)));
     blocks.push(
@@ -266,6 +271,7 @@ function CreateForm({
             {!hasFirmware && <SelectField label="Kernel" placeholder="Default" options={kernels} {...bind('kernel')} />}
           </FieldRow>
           {!container && <Advanced title="Hardware">{hardware.fields}</Advanced>}
+          {hasFirmware && <Advanced title="Limits of the root disk">{rootDisk.fields}</Advanced>}
           <Advanced title="Availability">
             <SelectField label="Restart policy" options={RESTART_POLICIES} {...bind('restart')} />
             {startup.fields}

@@ -1,5 +1,5 @@
 import { useQuery } from '@tanstack/react-query';
-import { ArrowRightLeft, Disc3, HardDrive, Maximize2, Plus, Unplug } from 'lucide-react';
+import { ArrowRightLeft, Disc3, HardDrive, Maximize2, Plus, SlidersHorizontal, Unplug } from 'lucide-react';
 import { useState } from 'react';
 import { vmc, type Vmc } from '../../api/client';
 import {
@@ -20,6 +20,7 @@ import { openForm } from '../shared';
 import { CreateVolume, ResizeVolume } from '../volumes/forms';
 import { MoveDisk } from '../volumes/MoveDisk';
 import { editVm, type VmDialogProps } from './dialogs';
+import { DiskOptionsDialog } from './DiskOptionsDialog';
 import { EditDialog } from './EditDialog';
 import { imagesQuery, isIso, names, volumesQuery } from './queries';
 import { Replication } from './Replication';
@@ -30,6 +31,18 @@ interface Disk {
   bytes: number;
   isRoot: boolean;
   volume?: Vmc['Volume'];
+}
+
+function describeOptions(vm: Vm, { name, isRoot }: Disk) {
+  const disk = isRoot ? vm.disks?.[0] : vm.disks?.find(({ volume }) => volume === name);
+  return [
+    disk?.bus,
+    disk?.boot_index && `boot index ${disk.boot_index}`,
+    disk?.max_iops && `${disk.max_iops} IOPS`,
+    disk?.max_bytes_per_second && `${formatBytes(disk.max_bytes_per_second)}/s`,
+  ]
+    .filter(Boolean)
+    .join(', ');
 }
 
 export function Disks({ vm }: { vm: Vm }) {
@@ -91,6 +104,7 @@ export function Disks({ vm }: { vm: Vm }) {
               secondary: true,
               cell: ({ volume }) => volume && <span className="mono">{volume.serial}</span>,
             },
+            { header: 'Options', secondary: true, cell: (disk) => describeOptions(vm, disk) },
             { header: 'State', cell: (disk) => <Badge>{disk.isRoot ? 'boot' : disk.volume?.state}</Badge> },
           ]}
           rowActions={({ name, isRoot, volume }) => [
@@ -100,6 +114,12 @@ export function Disks({ vm }: { vm: Vm }) {
               permission: volume ? 'vmc.volume.resize' : 'vmc.vm.update',
               run: () =>
                 openDialog((close) => <MoveDisk project={vm.project} vm={vm} volume={volume} onClose={close} />),
+            },
+            {
+              label: 'Boot index and limits',
+              icon: SlidersHorizontal,
+              permission: 'vmc.vm.update',
+              run: () => editVm(vm, (props) => <DiskOptionsDialog {...props} volume={isRoot ? undefined : name} />),
             },
             volume &&
               !isRoot && {

@@ -39,6 +39,7 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
     description: vm.description ?? '',
     sshKeys: '',
     userData: '',
+    newGenerationId: false,
   };
   const { values, bind } = useForm(initial);
   const startup = useSettings(STARTUP, vm.settings ?? {});
@@ -76,6 +77,7 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
     settings: Object.values(settings).some((value) => value !== undefined) ? settings : undefined,
     ssh_keys: keys.length > 0 ? keys : undefined,
     user_data: values.userData || undefined,
+    new_generation_id: values.newGenerationId || undefined,
   };
 
   async function submit() {
@@ -112,8 +114,12 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
         startup.changeFlags,
         flag('ssh-key', body.ssh_keys && 'ssh-keys.pub'),
         flag('user-data', body.user_data && 'user-data.yaml'),
+        flag('new-generation-id', body.new_generation_id),
       )}
-      terraform={changedVmBlock(vm, { ...body, labels } as Partial<Vmc['VmCreate']>)}
+      // A new generation ID is an action, which no attribute can stand for.
+      terraform={
+        body.new_generation_id ? undefined : changedVmBlock(vm, { ...body, labels } as Partial<Vmc['VmCreate']>)
+      }
       onSubmit={submit}
       onClose={onClose}
     >
@@ -131,6 +137,13 @@ export function EditDialog({ vm, onClose }: VmDialogProps) {
         <SelectField label="Restart policy" options={RESTART_POLICIES} {...bind('restart')} />
         {startup.fields}
         {placement.fields}
+        {(vm.hypervisor ?? 'kvm') === 'kvm' && (
+          <Checkbox
+            label="New generation ID"
+            hint="At its next start, the guest learns that its disks have gone back in time."
+            {...bind('newGenerationId')}
+          />
+        )}
         {!vm.container && (
           <>
             <TextArea

@@ -7,14 +7,12 @@ interface NetworkFieldProps {
   project: string;
   /** The label of the empty choice. */
   placeholder: string;
-  required?: boolean;
-  exclude?: (string | null | undefined)[];
   value: string;
   onChange: (network: string) => void;
 }
 
 /** The project's private networks, and the LANs that it is offered. */
-export function NetworkField({ project, exclude = [], ...field }: NetworkFieldProps) {
+export function NetworkField({ project, ...field }: NetworkFieldProps) {
   const own = useQuery(networksQuery(project)).data ?? [];
   const bridged = useQuery(offeredBridgesQuery(project)).data ?? [];
   const options = [
@@ -24,5 +22,5 @@ export function NetworkField({ project, exclude = [], ...field }: NetworkFieldPr
       label: `${name} (LAN, ${config.addresses?.subnet ?? 'DHCP'})`,
     })),
   ];
-  return <SelectField label="Network" options={options.filter(({ value }) => !exclude.includes(value))} {...field} />;
+  return <SelectField label="Network" options={options} {...field} />;
 }

@@ -22,6 +22,7 @@ import { editCurrent, openForm, useSettings, words, type Settings } from '../sha
 import type { VmDialogProps } from './dialogs';
 import { NetworkField } from './NetworkField';
 import { useSecurityGroups } from './queries';
+import { NIC_MODELS } from './settings';
 import { about, command, track, type Vm } from './vm';
 import { GROUP_REQUIRED } from './vmForm';
 
@@ -31,8 +32,11 @@ const MBIT = 1_000_000;
 
 const aboutNic = (vm: Vm, { index }: Nic) => ({ params: { path: { ...about(vm).params.path, index } } });
 
-function limits({ ingress_bits_per_second: ingress, egress_bits_per_second: egress, mtu, trunk_vlans }: Nic) {
+function limits({ ingress_bits_per_second: ingress, egress_bits_per_second: egress, mtu, trunk_vlans, ...card }: Nic) {
   return [
+    card.model !== 'virtio' && card.model,
+    card.pci_address && `PCI ${card.pci_address}`,
+    card.boot_index && `boot index ${card.boot_index}`,
     ingress && `${ingress / MBIT} Mbit/s in`,
     egress && `${egress / MBIT} Mbit/s out`,
     mtu && `MTU ${mtu}`,
@@ -181,7 +185,9 @@ const allowedText = (all: Vmc['AllowedAddress'][] = []) =>
   all.map(({ address, mac }) => (mac ? `${address}@${mac}` : address));
 const TRUSTED = 'Only on a bridged network that trusts this project.';
 
-const FILTERING: Settings<Pick<Nic, 'allowed_addresses' | 'trunk_vlans' | 'unfiltered'>> = {
+type Filtering = Pick<Nic, 'allowed_addresses' | 'trunk_vlans' | 'unfiltered'>;
+
+const FILTERING: Settings<Filtering> = {
   allowed_addresses: {
     label: 'Allowed addresses',
     advanced: true,
@@ -211,6 +217,26 @@ const FILTERING: Settings<Pick<Nic, 'allowed_addresses' | 'trunk_vlans' | 'unfil
   },
 };
 
+type Card = Pick<Nic, 'model' | 'pci_address' | 'boot_index'>;
+
+const CARD: Settings<Card> = {
+  model: { label: 'Model', options: NIC_MODELS, placeholder: 'The VM’s', required: 'once-set', advanced: true },
+  pci_address: {
+    label: 'PCI address',
+    narrow: true,
+    advanced: true,
+    placeholder: 'Automatic',
+    hint: 'Such as 00:12.0. Linux names the interface after it.',
+  },
+  boot_index: {
+    label: 'Boot index',
+    kind: 'number',
+    advanced: true,
+    placeholder: 'No network boot',
+    clear: flag('boot-index', '0'),
+  },
+};
+
 /** The provider has a resource only for secondary NICs. */
 function nicBlock({ project, name }: Vm, nic: Vmc['NicCreate']) {
   if (!nic.index) return undefined;
@@ -219,7 +245,6 @@ function nicBlock({ project, name }: Vm, nic: Vmc['NicCreate']) {
 }
 
 function AddNic({ vm, onClose }: VmDialogProps) {
-  const used = vm.nics?.map((nic) => nic.network ?? '') ?? [];
   const [network, setNetwork] = useState('');
   const options = useForm(optionsOf);
   const { body, flags } = changes(options.values, optionsOf());
@@ -229,13 +254,14 @@ function AddNic({ vm, onClose }: VmDialogProps) {
     ipv6_address: { label: 'IPv6 address', ...automatic },
     mac: { label: 'MAC address', ...automatic },
     ...FILTERING,
+    ...CARD,
   });
   const index = [1, 2, 3, 4, 5, 6, 7].find((free) => !vm.nics?.some((nic) => nic.index === free));
   const nic = { network: network || undefined, ...body, ...more.values };
   return (
     <FormDialog
       title={`Add a NIC to ${vm.name}`}
-      description="A running guest gets it at once. A VM can have one NIC in each network."
+      description="A running guest gets it at once."
       submitLabel="Add NIC"
       {...(options.values.groups.length > 0 && {
         cli: command(vm, 'vm', 'nic', 'add', vm.name, flag('network', network), flags, more.flags),
@@ -250,14 +276,7 @@ function AddNic({ vm, onClose }: VmDialogProps) {
       }
       onClose={onClose}
     >
-      <NetworkField
-        project={vm.project}
-        exclude={used}
-        required={used.includes('')}
-        placeholder={used.includes('') ? 'Choose a network' : 'Shared network'}
-        value={network}
-        onChange={setNetwork}
-      />
+      <NetworkField project={vm.project} placeholder="Shared network" value={network} onChange={setNetwork} />
       <OptionFields project={vm.project} form={options} />
       {more.fields}
     </FormDialog>
@@ -267,7 +286,9 @@ function AddNic({ vm, onClose }: VmDialogProps) {
 function EditNic({ vm, nic, onClose }: VmDialogProps & { nic: Nic }) {
   const options = useForm(optionsOf(nic));
   const { body, flags } = changes(options.values, optionsOf(nic));
-  const more = useSettings(FILTERING, nic);
+  const more = useSettings<Filtering & Card>({ ...FILTERING, ...CARD }, nic);
+  // In a request, 0 removes the boot index.
+  const removals = more.changes.boot_index === null && { boot_index: 0 };
   const [network, setNetwork] = useState(nic.network ?? '');
   const isMoved = network !== (nic.network ?? '');
   const kept = { placeholder: isMoved ? 'Automatic' : 'Unchanged', narrow: true };
@@ -311,7 +332,7 @@ function EditNic({ vm, nic, onClose }: VmDialogProps & { nic: Nic }) {
           vmc.PATCH('/v1/projects/{project}/vms/{vm}/nics/{index}', {
             ...aboutNic(vm, nic),
             headers: ifMatch(nic),
-            body: { ...body, ...move, ...more.changes },
+            body: { ...body, ...move, ...more.changes, ...removals },
           }),
         )
       }

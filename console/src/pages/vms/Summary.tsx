@@ -63,6 +63,8 @@ export function Summary({ vm }: { vm: Vm }) {
                 .filter(Boolean)
                 .join(', '),
             ],
+            !!settings?.huge_pages && ['Huge pages', settings.huge_pages],
+            !!settings?.pinned_cpus && ['Pinned vCPUs', onOff(true)],
             !!settings?.devices?.length && ['Passthrough devices', settings.devices.join(', ')],
             ['Disk bus and NIC', `${settings?.disk_bus ?? 'virtio'}, ${settings?.nic_model ?? 'virtio'}`],
             !vm.kernel && ['Boot order', (settings?.boot_order ?? ['disk', 'cdrom']).join(', ')],

@@ -17,6 +17,7 @@ export const SYSTEMS = [
 
 export const HARDWARE: Settings<Vmc['VmSettings']> = {
   os: { label: 'Operating system', options: SYSTEMS, required },
+  chipset: { label: 'Chipset', options: ['q35', 'i440fx'], required },
   firmware: {
     label: 'Firmware',
     options: [
@@ -60,6 +61,17 @@ export const HARDWARE: Settings<Vmc['VmSettings']> = {
     required,
     flag: 'max-memory',
   },
+  huge_pages: {
+    label: 'Huge pages',
+    options: ['2MiB', '1GiB'],
+    placeholder: 'None',
+    clear: flag('huge-pages', 'none'),
+  },
+  pinned_cpus: {
+    label: 'Pinned vCPUs',
+    kind: 'checkbox',
+    hint: 'Like huge pages, only for projects that an administrator has listed.',
+  },
   machine_type: {
     label: 'Machine type',
     narrow: true,
@@ -83,6 +95,20 @@ export function useHardware(project: string): typeof HARDWARE {
   const hint = `One name for each device. Offered: ${offered?.join(', ') || 'none'}.`;
   return { ...HARDWARE, devices: HARDWARE.devices && { ...HARDWARE.devices, hint } };
 }
+
+const removable = (option: string) => ({ flag: option, clear: flag(option, '0') });
+
+/** The options of one disk, with the flags of `hearth vm disk update`. */
+export const DISK_OPTIONS: Settings<Vmc['DiskOptions']> = {
+  boot_index: { label: 'Boot index', kind: 'number', placeholder: 'None', ...removable('boot-index') },
+  max_iops: { label: 'IOPS limit', kind: 'number', placeholder: 'No limit', ...removable('max-iops') },
+  max_bytes_per_second: {
+    label: 'Bandwidth limit per second',
+    kind: 'size',
+    placeholder: 'No limit',
+    ...removable('max-bandwidth'),
+  },
+};
 
 const resettable = (option: string) => ({ kind: 'number', flag: option, clear: flag(option, 'default') }) as const;
 

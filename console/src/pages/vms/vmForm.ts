@@ -83,6 +83,7 @@ export function createRequest(
   form: VmForm,
   image: Vmc['ProjectImage'] | undefined,
   settings: Vmc['VmSettings'],
+  rootDisk: Vmc['DiskOptions'],
 ): Vmc['VmCreate'] {
   const boot_volume = form.image.startsWith(VOLUME_PREFIX) ? form.image.slice(VOLUME_PREFIX.length) : undefined;
   const nic = { index: 0, address: form.address.trim() || undefined, mac: form.mac.trim() || undefined };
@@ -101,6 +102,7 @@ export function createRequest(
         }),
     cdroms: [isIso(image) ? form.image : '', form.secondIso].filter(Boolean),
     data_disks: addsDisks ? form.dataDisks.map((size = 0) => ({ size_bytes: wholeMib(size * GIB) })) : undefined,
+    disks: Object.keys(rootDisk).length > 0 ? [rootDisk] : undefined,
     vcpus: form.vcpus,
     memory_bytes: form.memory && form.memory * MIB,
     network: form.network || undefined,
@@ -186,8 +188,20 @@ export function createCommand(project: string, vm: Vmc['VmCreate'], profileKeys:
   );
 }
 
+/** Returns the entries of `disk_options`, or nothing if no disk has options. */
+function diskOptions(disks: Vmc['DiskOptions'][] = []) {
+  const all = disks.map(({ boot_index, max_iops, max_bytes_per_second }) => ({
+    boot_index,
+    max_iops,
+    max_bytes_per_second,
+  }));
+  return all.some((disk) => Object.values(disk).some(Boolean)) ? all : undefined;
+}
+
 export function vmBlock(project: string, vm: Vmc['VmCreate']) {
-  const { max_memory_bytes, no_cloud_init, start_delay_s, shutdown_timeout_s, ...sameNames } = vm.settings ?? {};
+  const { max_memory_bytes, nic_devices, no_cloud_init, start_delay_s, shutdown_timeout_s, ...sameNames } =
+    vm.settings ?? {};
+  const primaryNic = nic_devices?.find(({ index }) => index === 0);
   return terraform('hearth_vm', vm.name, {
     project,
     name: vm.name,
@@ -199,11 +213,14 @@ export function vmBlock(project: string, vm: Vmc['VmCreate']) {
     memory: optionalSize(vm.memory_bytes),
     disk_size: optionalSize(vm.disk_bytes),
     data_disks: vm.data_disks?.map((disk) => optionalSize(disk.size_bytes)),
+    disk_options: diskOptions(vm.disks),
     volume_class: vm.volume_class,
     pool: vm.pool,
     network: vm.network,
     address: vm.nics?.[0]?.address,
     mac: vm.nics?.[0]?.mac,
+    nic_pci_address: primaryNic?.pci_address,
+    nic_boot_index: primaryNic?.boot_index,
     security_groups: vm.security_groups,
     placement_groups: vm.groups,
     node_selector: vm.node_selector,

@@ -1,0 +1,1 @@
+export{t as Backups}from"./Backups-BA6ChuBJ.js";

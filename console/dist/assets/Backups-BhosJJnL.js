@@ -1,1 +1,0 @@
-export{t as Backups}from"./Backups-D9kEHer3.js";
