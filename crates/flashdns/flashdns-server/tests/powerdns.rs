@@ -4,6 +4,7 @@
 mod acme;
 mod differential;
 mod limits;
+mod order;
 
 use std::{
     fmt::Write,

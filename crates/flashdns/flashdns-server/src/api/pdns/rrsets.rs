@@ -2,8 +2,11 @@
 //!
 //! What PowerDNS stores but DNS does not serve is kept in an [`Annotation`] beside the served records:
 //! disabled records, comments, and *spellings*, which are the records' text exactly as a client sent it.
+//!
+//! PowerDNS-Admin pairs records with comments by position, so the order in which the records were sent matters.
+//! The spellings also keep that order: they then list every record. Earlier releases read such a list as usual.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use flashdns_core::{DnsName, RrSet, Rtype, text};
 use flashdns_nameserver::model::{Annotation, Comment, NameData};
@@ -64,6 +67,50 @@ pub(super) fn to_rrsets(
         .collect()
 }
 
+/// The stored spellings of one RRset.
+struct Spellings<'a> {
+    rtype: Rtype,
+    texts: &'a [String],
+    /// Maps a record's data to the index of its text.
+    positions: BTreeMap<Box<[u8]>, usize>,
+}
+
+impl<'a> Spellings<'a> {
+    fn new(rtype: Rtype, texts: &'a [String]) -> Self {
+        let mut positions = BTreeMap::new();
+        for (position, content) in texts.iter().enumerate() {
+            if let Ok(rdata) = text::parse_rdata(rtype, content) {
+                positions.entry(rdata).or_insert(position);
+            }
+        }
+        Self {
+            rtype,
+            texts,
+            positions,
+        }
+    }
+
+    fn position(&self, rdata: &[u8]) -> Option<usize> {
+        self.positions.get(rdata).copied()
+    }
+
+    /// Returns a record's text as it was sent, if that was stored.
+    fn content(&self, rdata: &[u8]) -> String {
+        match self.position(rdata) {
+            Some(position) => self.texts[position].clone(),
+            None => format_content(self.rtype, rdata),
+        }
+    }
+
+    /// Whether the list gives the order of the records. Earlier releases listed only the records with an unusual
+    /// text, which says nothing about the position of the others.
+    fn has_order(&self, record_count: usize) -> bool {
+        let mut listed = self.positions.keys();
+        self.texts.len() >= record_count
+            || listed.any(|rdata| self.content(rdata) == format_content(self.rtype, rdata))
+    }
+}
+
 fn to_rrset(name: &DnsName, data: &NameData, rtype: Rtype) -> PowerDnsRrSet {
     let set = data.set(rtype);
     let annotation = data.annotation(rtype);
@@ -74,31 +121,39 @@ fn to_rrset(name: &DnsName, data: &NameData, rtype: Rtype) -> PowerDnsRrSet {
         .flat_map(|annotation| &annotation.disabled)
         .filter(|rdata| !served.contains(rdata));
 
-    // A record is shown as it was sent, if that text was stored.
-    let mut spellings = Vec::new();
-    for original_text in annotation.iter().flat_map(|annotation| &annotation.spellings) {
-        if let Ok(parsed) = text::parse_rdata(rtype, original_text) {
-            spellings.push((parsed, original_text));
-        }
-    }
-    let record = |rdata: &[u8], is_disabled| RecordPatch {
-        content: match spellings.iter().find(|(parsed, _)| **parsed == *rdata) {
-            Some((_, original_text)) => (*original_text).clone(),
-            None => format_content(rtype, rdata),
-        },
-        disabled: Some(is_disabled),
-    };
+    let spellings = Spellings::new(rtype, annotation.map_or(&[], |annotation| &annotation.spellings));
 
-    let comments = annotation
+    let served_records = served.iter().map(|rdata| (rdata, false));
+    let disabled_records = disabled.map(|rdata| (rdata, true));
+    let mut records: Vec<_> = served_records.chain(disabled_records).collect();
+    let mut comments: Vec<&Comment> = annotation
         .iter()
         .flat_map(|annotation| &annotation.comments)
-        .map(|comment| PowerDnsComment {
-            content: comment.content.clone(),
-            account: Some(comment.account.clone()),
-            modified_at: comment.modified_at_s.try_into().ok(),
-        });
-    let served_records = served.iter().map(|rdata| record(rdata, false));
-    let disabled_records = disabled.map(|rdata| record(rdata, true));
+        .collect();
+    if spellings.has_order(records.len()) {
+        // The records that another API has added since come last.
+        records.sort_by_key(|(rdata, _)| spellings.position(rdata).unwrap_or(usize::MAX));
+        if comments.len() == spellings.texts.len() {
+            // So do the comments of the records that another API has removed, or they would shift the others.
+            let remaining: BTreeSet<usize> = records
+                .iter()
+                .filter_map(|(rdata, _)| spellings.position(rdata))
+                .collect();
+            let mut numbered: Vec<_> = comments.into_iter().enumerate().collect();
+            numbered.sort_by_key(|(position, _)| !remaining.contains(position));
+            comments = numbered.into_iter().map(|(_, comment)| comment).collect();
+        }
+    }
+
+    let records = records.into_iter().map(|(rdata, is_disabled)| RecordPatch {
+        content: spellings.content(rdata),
+        disabled: Some(is_disabled),
+    });
+    let comments = comments.into_iter().map(|comment| PowerDnsComment {
+        content: comment.content.clone(),
+        account: Some(comment.account.clone()),
+        modified_at: comment.modified_at_s.try_into().ok(),
+    });
     PowerDnsRrSet {
         name: names::format_name(name),
         rtype: text::format_type(rtype),
@@ -108,7 +163,7 @@ fn to_rrset(name: &DnsName, data: &NameData, rtype: Rtype) -> PowerDnsRrSet {
             .or_else(|| annotation.map(|annotation| annotation.ttl_s))
             .unwrap_or(0),
         comments: comments.collect(),
-        records: served_records.chain(disabled_records).collect(),
+        records: records.collect(),
     }
 }
 
@@ -117,8 +172,10 @@ fn to_rrset(name: &DnsName, data: &NameData, rtype: Rtype) -> PowerDnsRrSet {
 pub(super) struct NewRecords {
     pub(super) served: Option<RrSet>,
     disabled: Option<RrSet>,
-    /// The original text of records of the [`VERBATIM_TYPES`], where it differs from the canonical form.
+    /// The text of each record in the order of the request. Only the [`VERBATIM_TYPES`] keep their original text.
     spellings: Vec<String>,
+    /// Whether a response would differ from the request without `spellings`.
+    needs_spellings: bool,
 }
 
 /// A validated change of one RRset.
@@ -197,16 +254,25 @@ impl RrSetParser {
         let mut served = Vec::new();
         let mut disabled = Vec::new();
         let mut spellings = Vec::new();
+        let mut has_unusual_text = false;
+        // The sort keys of the records. By default, a response has the served records first, each kind sorted.
+        let mut sort_keys = Vec::new();
         for record in records {
             let rdata =
                 text::parse_canonical_rdata(rtype, &record.content).map_err(|error| error.to_string())?;
             if self.is_strict && !has_valid_target(rtype, &rdata) {
                 return Err(format!("the target of `{}` is not a host name", record.content));
             }
-            if VERBATIM_TYPES.contains(&rtype) && record.content != format_content(rtype, &rdata) {
+            let formatted = format_content(rtype, &rdata);
+            if VERBATIM_TYPES.contains(&rtype) && record.content != formatted {
+                has_unusual_text = true;
                 spellings.push(record.content.clone());
+            } else {
+                spellings.push(formatted);
             }
-            if record.disabled == Some(true) {
+            let is_disabled = record.disabled == Some(true);
+            sort_keys.push((is_disabled, rdata.clone()));
+            if is_disabled {
                 disabled.push(rdata);
             } else {
                 served.push(rdata);
@@ -229,11 +295,11 @@ impl RrSetParser {
         if self.is_strict && combined.is_some_and(|combined| combined.rdatas().len() < records.len()) {
             return Err("a record is given twice".to_owned());
         }
-        spellings.sort_unstable();
         Ok(NewRecords {
             served: build_set(served)?,
             disabled: build_set(disabled)?,
             spellings,
+            needs_spellings: has_unusual_text || !sort_keys.is_sorted(),
         })
     }
 }
@@ -276,7 +342,6 @@ impl RrSetChange {
                 .disabled
                 .as_ref()
                 .map_or_else(Vec::new, |set| set.rdatas().to_vec());
-            annotation.spellings.clone_from(&records.spellings);
             let deletes_rrset = records.served.is_none() && records.disabled.is_none();
             if deletes_rrset {
                 annotation.comments.clear();
@@ -284,6 +349,14 @@ impl RrSetChange {
         }
         if let Some(comments) = &self.comments {
             annotation.comments.clone_from(comments);
+        }
+        if let Some(records) = &self.records {
+            // With comments, the list shows which record each belongs to after another API has changed the set.
+            let has_paired_comments = !annotation.comments.is_empty() && records.spellings.len() > 1;
+            annotation.spellings.clear();
+            if records.needs_spellings || has_paired_comments {
+                annotation.spellings.clone_from(&records.spellings);
+            }
         }
         data.annotations.retain(|old| old.rtype != rtype);
         data.annotations.push(annotation);

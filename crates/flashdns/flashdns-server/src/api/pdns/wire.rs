@@ -50,7 +50,7 @@ pub(super) struct Patch {
 }
 
 /// A change to one RRset, or an RRset of a new zone.
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Deserialize, ToSchema)]
 #[schema(as = PowerDnsRrSetPatch)]
 pub(super) struct RrSetPatch {
     /// Fully qualified name, with the trailing dot.
@@ -71,8 +71,24 @@ pub(super) struct RrSetPatch {
     pub(super) comments: Option<Vec<PowerDnsComment>>,
 }
 
+impl RrSetPatch {
+    /// Appends the records and comments of another entry for the same RRset. The first records set the TTL.
+    pub(super) fn append(&mut self, other: &Self) {
+        if let Some(records) = &other.records {
+            let own_records = self.records.get_or_insert_default();
+            if own_records.is_empty() {
+                self.ttl = other.ttl;
+            }
+            own_records.extend_from_slice(records);
+        }
+        if let Some(comments) = &other.comments {
+            self.comments.get_or_insert_default().extend_from_slice(comments);
+        }
+    }
+}
+
 /// A record of an RRset.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = PowerDnsRecord)]
 pub(super) struct RecordPatch {
     /// Data in presentation format. Names end in a dot, and strings are quoted.
@@ -82,7 +98,7 @@ pub(super) struct RecordPatch {
 }
 
 /// A comment on an RRset.
-#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub(super) struct PowerDnsComment {
     pub(super) content: String,
     /// The author of the comment.

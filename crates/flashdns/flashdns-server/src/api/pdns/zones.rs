@@ -30,7 +30,7 @@ use super::{
     patch::check_conflicts,
     rrsets::{self, RrSetParser},
     settings::{self, Kind},
-    wire::{ChangeType, PowerDnsResult, PowerDnsZone, PowerDnsZoneRequest, ServerPath, ZonePath},
+    wire::{ChangeType, PowerDnsResult, PowerDnsZone, PowerDnsZoneRequest, RrSetPatch, ServerPath, ZonePath},
 };
 use crate::api::{
     app::invalid,
@@ -363,29 +363,25 @@ async fn initial_records(
 /// Adds the request's RRsets to a new zone. Entries with the same name and type are merged, because clients
 /// that convert a zone file send one entry per record.
 fn add_rrsets(call: &PdnsCall, request: &PowerDnsZoneRequest, zone_data: &mut Names) -> Result<(), ApiError> {
-    let parser = RrSetParser {
+    let mut parser = RrSetParser {
         is_strict: true,
         now_s: call.app.clock.now_s(),
     };
+    let mut merged: BTreeMap<(DnsName, Rtype), RrSetPatch> = BTreeMap::new();
     for rrset in request.rrsets.iter().flatten() {
         let change = parser.parse(rrset, ChangeType::Replace)?;
-        let data = zone_data.entry(change.name.clone()).or_default();
-        let earlier_set = data.set(change.rtype).cloned();
-        change.apply(data);
-
-        // If this entry has records, `apply` has replaced those of the earlier entries. Add them back, with
-        // their TTL.
-        if let Some(earlier_set) = earlier_set
-            && change.records.is_some()
-        {
-            let new_rdatas = data.set(change.rtype).map_or(&[][..], RrSet::rdatas);
-            let all_rdatas = [earlier_set.rdatas(), new_rdatas].concat();
-            let merged = RrSet::new(change.rtype, earlier_set.ttl_s(), all_rdatas)
-                .map_err(|error| invalid(format!("RRset {} IN {}: {error}", rrset.name, rrset.rtype)))?;
-            data.put(merged);
-        }
+        merged
+            .entry((change.name, change.rtype))
+            .and_modify(|earlier| earlier.append(rrset))
+            .or_insert_with(|| rrset.clone());
     }
 
+    // Each entry has been checked, and two entries may have the same record.
+    parser.is_strict = false;
+    for rrset in merged.values() {
+        let change = parser.parse(rrset, ChangeType::Replace)?;
+        change.apply(zone_data.entry(change.name.clone()).or_default());
+    }
     Ok(())
 }
 
