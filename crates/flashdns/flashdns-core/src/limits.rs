@@ -54,3 +54,5 @@ pub const MAX_NEGATIVE_CACHE_TTL_S: u32 = 3_600;
 pub const MAX_UPDATE_RECORDS: usize = 4096;
 /// Number of queries whose names are prefetched into the CPU cache in one batch.
 pub const PREFETCH_BATCH_SIZE: usize = 32;
+/// The most records in one set that all secondaries accept. It is the default of BIND's `max-records-per-type`.
+pub const MAX_PORTABLE_SET_RECORDS: usize = 100;

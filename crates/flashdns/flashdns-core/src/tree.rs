@@ -11,6 +11,8 @@
 //! A row is one name with its records in packed form, and a `Node` is a view of a row. A guest is a tenant's
 //! VM, which sees only some of the names. A name that is passed as bytes is in lower-case wire format.
 
+mod hazards;
+
 use std::{collections::HashMap, fmt, hash::BuildHasher, hash::RandomState, sync::Arc};
 
 use crate::{
@@ -48,6 +50,8 @@ pub struct Snapshot {
     pub(crate) inputs: Option<Arc<RenderInputs>>,
     /// The names that have an ALIAS.
     pub(crate) aliases: imbl::OrdSet<DnsName>,
+    /// See [`Self::transfer_hazards`].
+    hazards: imbl::OrdSet<DnsName>,
     /// The precomputed signatures, if any zone is signed. All versions of the tree share them.
     pub(crate) rendered: Option<RenderCache>,
     /// The zones that this server signs.
@@ -128,6 +132,7 @@ impl Snapshot {
             serial: 0,
             inputs: None,
             aliases: imbl::OrdSet::new(),
+            hazards: imbl::OrdSet::new(),
             rendered: None,
             signing: Arc::default(),
             serial_offsets: Arc::default(),
@@ -300,7 +305,9 @@ impl Snapshot {
     pub(crate) fn put(&mut self, name: &DnsName, sets: &[RrSet]) {
         let wire = name.wire();
         let has_type = |rtype: Rtype| sets.iter().any(|set| set.rtype() == rtype);
-        self.index_alias(wire, has_type(Rtype::ALIAS));
+        index_name(&mut self.aliases, wire, has_type(Rtype::ALIAS));
+        let is_hazard = |set: &RrSet| hazards::is_hazard(set.rtype(), set.rdatas().len());
+        index_name(&mut self.hazards, wire, sets.iter().any(is_hazard));
         if has_type(Rtype::SOA) {
             self.apex_lengths.insert(wire);
         }
@@ -360,19 +367,11 @@ impl Snapshot {
         self.store(row.name(), |shard, tag, children| {
             shard.store_row(tag, row, children)
         });
-        self.index_alias(row.name(), row.set(Rtype::ALIAS).is_some());
-    }
-
-    /// Adds `name` to `aliases` or removes it.
-    fn index_alias(&mut self, name: &[u8], has_alias: bool) {
-        if has_alias {
-            if let Ok(owner) = DnsName::from_wire(name) {
-                self.aliases.insert(owner);
-            }
-        } else if self.aliases.contains(name) {
-            // The check comes first because removing from a shared set may copy parts of it.
-            self.aliases.remove(name);
-        }
+        index_name(&mut self.aliases, row.name(), row.set(Rtype::ALIAS).is_some());
+        let is_hazard = row
+            .sets()
+            .any(|set| hazards::is_hazard(set.rtype, set.record_count.into()));
+        index_name(&mut self.hazards, row.name(), is_hazard);
     }
 
     /// Whether neither tree has been edited since one was cloned from the other.
@@ -500,6 +499,18 @@ impl Snapshot {
             walk.exact = (start == 0).then_some(node);
         }
         walk
+    }
+}
+
+/// Adds `name` to an index of names, or removes it.
+fn index_name(index: &mut imbl::OrdSet<DnsName>, name: &[u8], is_member: bool) {
+    if is_member {
+        if let Ok(owner) = DnsName::from_wire(name) {
+            index.insert(owner);
+        }
+    } else if index.contains(name) {
+        // The check comes first because removing from a shared set may copy parts of it.
+        index.remove(name);
     }
 }
 

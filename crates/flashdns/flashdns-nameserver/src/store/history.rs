@@ -295,6 +295,22 @@ pub async fn list(
     Ok((changes, next_id))
 }
 
+/// Returns the revision of the last change below `prefix`, or 0 if there is none.
+#[hearth_service::boxed]
+pub async fn last_revision(client: &Client, prefix: String) -> Result<i64, chainfire_client::Error> {
+    let request = RangeRequest {
+        range_end: chainfire_client::prefix_end(prefix.as_bytes()),
+        key: prefix.into(),
+        limit: 1,
+        keys_only: true,
+        sort_order: SortOrder::Descend.into(),
+        sort_target: SortTarget::Mod.into(),
+        ..RangeRequest::default()
+    };
+    let reply = client.range(request).await?;
+    Ok(reply.kvs.first().map_or(0, |kv| kv.mod_revision))
+}
+
 /// Returns the change with the given ID, or `None` if it does not exist. The inner error means that the entry
 /// exists but is unreadable.
 #[hearth_service::boxed]

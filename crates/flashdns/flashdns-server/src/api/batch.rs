@@ -28,6 +28,7 @@ use tokio::sync::watch;
 use super::{
     app::{App, contended},
     change::{ChangePlan, CommittedChange, EditFn, Editor},
+    dname,
     ledger::{Growth, Reservation},
     primary::{add_edits, commit_on, primary_error},
     zone_writer::{Batch, Outcome, ZoneWriter},
@@ -97,6 +98,7 @@ impl Batch {
             return Ok(None);
         }
         app.check_plan(editor, &self.zone, &plan)?;
+        dname::check_primary(editor, &self.zone, &self.edited, &plan.edits)?;
 
         let (history_id, stored_bytes) = add_edits(&mut self.commit, editor, &plan, self.name_count)?;
         self.growth

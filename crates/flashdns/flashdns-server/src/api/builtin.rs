@@ -28,6 +28,7 @@ use iam_client::projects::CLOSED_PROJECTS;
 use super::{
     app::{App, MAX_NAMES_PER_ZONE, contended, invalid, store_error},
     change::{ChangeAuthorizer, ChangePlan, CommittedChange, EditFn, Editor, ReadConsistency, Replaced},
+    dname::{self, ZoneState},
     ledger::{Growth, Reservation},
     project_zones::claim_zone_op,
     zone_ref::ZoneRef,
@@ -40,6 +41,8 @@ const MAX_OPS: usize = 128;
 const MAX_OPS_PER_LEVEL: usize = 40;
 /// Maximum number of names that fit in a flat transaction. Each name needs up to three operations.
 const MAX_FLAT_NAMES: usize = 40;
+/// Maximum number of names whose keys one transaction compares. Each name has up to two keys.
+const MAX_COMPARED_NAMES: usize = 60;
 /// The apex and the name server can exist with only default records, and then are not stored.
 const MAX_UNSTORED_NAMES: usize = 2;
 /// Maximum size of the keys and values in one transaction. Chainfire accepts requests of 1.5 MiB, which must
@@ -133,15 +136,19 @@ impl ReadSet {
             .collect()
     }
 
+    /// Returns `zone` and the zones that were read. Returns `None` if two comparisons for each would not fit on
+    /// one level of a transaction; all zones are then compared at once.
+    fn compared_zones<'a>(&'a self, zone: &'a DnsName) -> Option<BTreeSet<&'a DnsName>> {
+        let zones: BTreeSet<&DnsName> = self.keys.iter().map(|read| &read.holder).chain([zone]).collect();
+        (zones.len() * 2 < MAX_OPS_PER_LEVEL).then_some(zones)
+    }
+
     /// Returns comparisons that fail if the zones that were read have changed after `revision`.
     ///
     /// A deleted key leaves no revision to compare. Every change also appends to its zone's history, so the
     /// keys of the history are compared too.
     fn zones_unchanged_since(&self, zone: &DnsName, revision: i64) -> Vec<Compare> {
-        let zones: BTreeSet<&DnsName> = self.keys.iter().map(|read| &read.holder).chain([zone]).collect();
-
-        // Each zone takes two comparisons. If they do not fit on one level, compare all zones at once.
-        let prefixes = if zones.len() * 2 < MAX_OPS_PER_LEVEL {
+        let prefixes = if let Some(zones) = self.compared_zones(zone) {
             let zone_prefixes =
                 |zone: &DnsName| [record::zone_prefix(zone), history::prefix(&zone.to_string())];
             zones.into_iter().flat_map(zone_prefixes).collect()
@@ -515,6 +522,92 @@ impl App {
         Ok(())
     }
 
+    /// Checks a plan against the rules for DNAME records, and returns the layout whose comparisons keep that
+    /// check valid until the commit.
+    ///
+    /// New names depend only on their ancestors, which are read and added to `read_set`. A new DNAME depends on
+    /// every name below it, so it is checked against this server's tree, and its commit compares whole zones.
+    async fn check_dnames(
+        &self,
+        zone: &ZoneRef,
+        plan: &ChangePlan,
+        read_set: &mut ReadSet,
+    ) -> Result<TxnLayout, ApiError> {
+        // The domain may hold a DNAME above the names of a project.
+        let served_zone = if zone.is_project() {
+            ZoneRef::Cluster(self.zones.domain.clone())
+        } else {
+            zone.clone()
+        };
+        let apex = served_zone.name();
+        let mut has_new_dname = false;
+        let mut ancestors = BTreeSet::new();
+        for edit in &plan.edits {
+            if dname::adds_dname(edit) {
+                has_new_dname = true;
+                // A project's VMs get their names without any check.
+                if self.project_at(&edit.name).is_some() {
+                    return Err(dname::names_below_error(&edit.name));
+                }
+            }
+            if dname::adds_name(edit) && ancestors.len() <= MAX_COMPARED_NAMES {
+                // The apex of a built-in zone cannot have a DNAME.
+                ancestors.extend(dname::ancestors(&edit.name, apex).filter(|ancestor| ancestor != apex));
+            }
+        }
+
+        // A small change compares the individual keys, so that changes of other names can proceed
+        // concurrently. A larger change has too many keys for that, and compares whole zones.
+        let name_count = read_set.names.len();
+        let is_small = name_count <= MAX_FLAT_NAMES && name_count + ancestors.len() <= MAX_COMPARED_NAMES;
+        let mut newer = Names::new();
+        let layout = if is_small && !has_new_dname {
+            let may_edit_cluster = true;
+            let read = self
+                .read_name_states(
+                    &served_zone,
+                    &ancestors,
+                    may_edit_cluster,
+                    OnUnreadable::TreatAsEmpty,
+                )
+                .await?;
+            read_set.keys.extend(read.keys);
+            newer.extend(read.names.into_iter().map(|(name, state)| (name, state.stored)));
+            TxnLayout::Flat
+        } else {
+            if has_new_dname || !ancestors.is_empty() {
+                self.wait_until_zones_served(zone, read_set).await?;
+            }
+            TxnLayout::Nested
+        };
+        ZoneState::new(apex, &self.published.load(), &newer).check(&plan.edits)?;
+        Ok(layout)
+    }
+
+    /// Waits until this server's tree has every committed change of the zones that `read_set` was read from.
+    async fn wait_until_zones_served(&self, zone: &ZoneRef, read_set: &ReadSet) -> Result<(), ApiError> {
+        let prefixes = match read_set.compared_zones(zone.name()) {
+            Some(zones) => zones
+                .iter()
+                .map(|zone| history::prefix(&zone.to_string()))
+                .collect(),
+            None => vec![history::PREFIX.to_owned()],
+        };
+        let mut revision = 0;
+        for prefix in prefixes {
+            let last = history::last_revision(&self.store, prefix).await;
+            revision = revision.max(last.map_err(store_error)?);
+        }
+        if self.wait_until_zone_served(revision).await {
+            return Ok(());
+        }
+        Err(ApiError::new(
+            ErrorKind::Unavailable,
+            "this server has not loaded the zone's latest change",
+        )
+        .hint("try again"))
+    }
+
     /// Checks that the writes leave each zone within [`MAX_NAMES_PER_ZONE`].
     async fn check_name_limit(&self, writes: &[NameWrite]) -> Result<(), ApiError> {
         let mut added_by_zone: BTreeMap<&DnsName, isize> = BTreeMap::new();
@@ -617,7 +710,7 @@ impl App {
         let mut retry = Retry::new();
         loop {
             retry.attempt().await.map_err(|_| contended(zone.name()))?;
-            let read_set = self
+            let mut read_set = self
                 .read_name_states(zone, names, editor.may_edit_cluster(), OnUnreadable::Fail)
                 .await?;
             let mut authorizer = ChangeAuthorizer::new(self, editor);
@@ -635,16 +728,10 @@ impl App {
                 return Err(invalid("the records of one change must not exceed 1 MiB")
                     .hint("split the change, or use a primary zone (`hearth dns zone create`), which has no such limit"));
             }
+            let layout = self.check_dnames(zone, &plan, &mut read_set).await?;
             self.check_name_limit(&writes).await?;
             self.admit_writes(&writes, reserved).await?;
 
-            // A small change compares the individual keys, so that changes of other names can proceed
-            // concurrently. A larger change has too many keys for that, and compares whole zones.
-            let layout = if names.len() <= MAX_FLAT_NAMES {
-                TxnLayout::Flat
-            } else {
-                TxnLayout::Nested
-            };
             let when = match layout {
                 TxnLayout::Flat => read_set.keys_unchanged(),
                 TxnLayout::Nested => read_set.zones_unchanged_since(zone.name(), read_set.revision),
@@ -711,7 +798,7 @@ impl App {
                 .filter(|name| name.is_within(zone.name()))
                 .chain(desired.keys().cloned())
                 .collect();
-            let read_set = self
+            let mut read_set = self
                 .read_name_states(
                     zone,
                     &names,
@@ -726,6 +813,8 @@ impl App {
                 plan.replace(editor, &name, before, desired.get(&name));
             }
             let mut writes = self.plan_writes(editor, zone, &read_set, &plan)?;
+            // An import always compares whole zones, whatever layout would do.
+            self.check_dnames(zone, &plan, &mut read_set).await?;
             self.check_name_limit(&writes).await?;
             self.admit_writes(&writes, reserved).await?;
 

@@ -5,6 +5,7 @@ mod batch;
 mod builtin;
 mod catalogs;
 mod change;
+mod dname;
 mod dnssec;
 mod dry_run;
 mod files;

@@ -24,6 +24,7 @@ use super::{
     app::{App, contended, store_error},
     batch::Change,
     change::{ChangeAuthorizer, ChangePlan, CommittedChange, EditFn, Editor, Replaced},
+    dname,
     ledger::Reservation,
     zone_ref::ZoneRef,
 };
@@ -186,6 +187,8 @@ impl App {
         plan: &ChangePlan,
     ) -> Result<(Commit, String), ApiError> {
         self.check_plan(editor, zone, plan)?;
+        let uncommitted = Names::new();
+        dname::check_primary(editor, zone, &uncommitted, &plan.edits)?;
         let mut commit = commit_on(&zone.id, zone.revision, zone.head.clone());
         self.advance_serial(&mut commit.head, plan.serial);
         let (change_id, _) = add_edits(&mut commit, editor, plan, zone.name_count())?;

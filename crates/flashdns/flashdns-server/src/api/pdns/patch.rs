@@ -55,7 +55,7 @@ pub(super) async fn patch(call: PdnsCall, body: Body) -> PdnsResult<StatusCode> 
         }
         names
             .iter()
-            .try_for_each(|(name, data)| check_conflicts(zone.name(), name, data))
+            .try_for_each(|(name, data)| check_conflicts(name, data))
     };
     app.change_names(&editor, &zone, &changed_names, &edit).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -96,19 +96,14 @@ fn parse_changes(parser: &RrSetParser, patch: &Patch) -> Result<Vec<RrSetChange>
     Ok(changes.into_iter().map(|(_, change)| change).collect())
 }
 
-/// Rejects a CNAME next to other records, and a DNAME next to a delegation.
-pub(super) fn check_conflicts(apex: &DnsName, name: &DnsName, data: &NameData) -> Result<(), ApiError> {
-    let has = |rtype| data.set(rtype).is_some();
-    let rtype = if has(Rtype::CNAME) && data.sets.len() > 1 {
-        "CNAME"
-    } else if has(Rtype::DNAME) && has(Rtype::NS) && name != apex {
-        "DNAME"
-    } else {
-        return Ok(());
-    };
-    Err(invalid(format!(
-        "RRset {name} IN {rtype}: Conflicts with pre-existing RRset"
-    )))
+/// Rejects a CNAME next to other records.
+pub(super) fn check_conflicts(name: &DnsName, data: &NameData) -> Result<(), ApiError> {
+    if data.set(Rtype::CNAME).is_some() && data.sets.len() > 1 {
+        return Err(invalid(format!(
+            "RRset {name} IN CNAME: Conflicts with pre-existing RRset"
+        )));
+    }
+    Ok(())
 }
 
 #[cfg(test)]

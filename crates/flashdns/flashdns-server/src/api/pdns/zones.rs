@@ -35,6 +35,7 @@ use super::{
 use crate::api::{
     app::invalid,
     change::{CREATE as CREATE_RECORDS_PERMISSION, LIST as LIST_RECORDS_PERMISSION, ReadConsistency},
+    dname,
     zone_ref::ZoneRef,
     zones::NewPrimary,
 };
@@ -355,8 +356,9 @@ async fn initial_records(
     add_rrsets(call, request, &mut zone_data)?;
     complete_apex(call, apex, request, &mut zone_data)?;
     for (name, data) in &zone_data {
-        check_conflicts(apex, name, data)?;
+        check_conflicts(name, data)?;
     }
+    dname::check_new_zone(apex, &zone_data)?;
     Ok(zone_data)
 }
 
