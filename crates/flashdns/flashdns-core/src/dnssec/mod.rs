@@ -118,7 +118,7 @@ pub struct Zone {
     /// A hash of the zone's name and its signing keys.
     pub(crate) fingerprint: u64,
     /// Whether denials use the precomputed NSEC or NSEC3 chain.
-    serves_chain: bool,
+    pub(crate) serves_chain: bool,
     /// DNSKEY, CDS, CDNSKEY and NSEC3PARAM.
     records: Vec<RrSet>,
     denial: Denial,

@@ -10,14 +10,16 @@
 //! 3. `stream` produces an AXFR or IXFR from the row cache, and signs any missing rows on the way.
 //!
 //! The rendered zone, including the bytes of its signatures, is a pure function of one version of the zone.
-//! It is therefore never persisted: any server can render the version that a secondary received from another
-//! server, and send the difference. The row cache, in which a row holds the records of one name, only avoids
-//! signing again.
+//! Any server can therefore render the version that a secondary received from another server, and send the
+//! difference. The row cache, in which a row holds the records of one name, only avoids signing again; `saved`
+//! carries it over a restart. While names are pending, queries get the last `complete` version.
 
 mod aliases;
+mod complete;
 mod inputs;
 mod policy;
 mod rows;
+mod saved;
 pub(crate) mod stream;
 #[cfg(test)]
 mod tests;
@@ -28,6 +30,7 @@ use arc_swap::ArcSwap;
 use imbl::OrdSet;
 pub use inputs::{MAX_ADDRESSES, MAX_TARGETS, RenderInputs, period_start_s};
 use policy::SigningPolicy;
+use rows::NewSignatures;
 
 use crate::{
     dnssec::{
@@ -53,6 +56,8 @@ pub struct SigningProgress {
     pub bytes: usize,
     /// Signing stopped because the memory limit was reached.
     pub is_full: bool,
+    /// This call has signed the last pending name.
+    pub has_just_finished: bool,
 }
 
 /// The most recent rendering of each signed zone, shared by all versions of a tree.
@@ -76,6 +81,8 @@ pub(crate) struct RenderedZone {
     /// Whether every external ALIAS target has addresses. While one has none, the chain says that its ALIAS
     /// has no addresses. A query may resolve that target all the same, so queries must not use the chain.
     are_aliases_resolved: bool,
+    /// The rendering that answers queries until this one is complete.
+    last_complete: Option<Arc<RenderedZone>>,
 }
 
 fn to_owned_names<'n>(names: impl Iterator<Item = &'n [u8]>) -> impl Iterator<Item = DnsName> {
@@ -124,6 +131,7 @@ impl RenderedZone {
             pending: OrdSet::new(),
             has_unsignable_names: false,
             are_aliases_resolved: false,
+            last_complete: None,
         }
     }
 
@@ -209,7 +217,7 @@ impl RenderedZone {
 
     /// Renders the row of a name into the cache. A name that cannot be signed gets no cached records.
     fn sign_into_cache(&mut self, name: &DnsName) {
-        let sets = match self.render_row(name) {
+        let sets = match self.render_row(name, NewSignatures::Make) {
             Ok(sets) => sets,
             Err(_) => {
                 self.has_unsignable_names = true;
@@ -232,11 +240,14 @@ impl RenderedZone {
             .is_none_or(|policy| policy.is_valid(&self.source, now_s))
     }
 
+    fn is_complete(&self) -> bool {
+        self.pending.is_empty() && self.are_aliases_resolved && !self.has_unsignable_names
+    }
+
     /// Returns the chain and the cached rows, if they are complete for this version of the zone and valid at
     /// `now_s`.
     pub(crate) fn complete_chain(&self, tree: &Snapshot, now_s: u64) -> Option<ChainWithTree<'_>> {
-        let is_complete = self.pending.is_empty() && self.are_aliases_resolved && !self.has_unsignable_names;
-        if !is_complete || !self.matches_version(tree) || !self.is_valid(now_s) {
+        if !self.is_complete() || !self.matches_version(tree) || !self.is_valid(now_s) {
             return None;
         }
         Some((&self.chain, &self.cached_rows))
@@ -287,6 +298,10 @@ fn names_below_changed_cuts(old: &Snapshot, new: &Snapshot, changed: &BTreeSet<D
     to_owned_names(new.nodes().map(Node::name).filter(is_below_changed_cut)).collect()
 }
 
+fn count_pending(zones: &[RenderedZone]) -> usize {
+    zones.iter().map(|zone| zone.pending.len()).sum()
+}
+
 /// Whether a zone's keys can sign, whatever the time. `can_sign` checks both the keys and the clock, and the
 /// keys' creation time always passes the check of the clock.
 fn has_usable_keys(zone: &Zone) -> bool {
@@ -310,7 +325,7 @@ impl Snapshot {
         };
 
         // If even the fixed cost is too high, drop the cache. Queries and transfers then sign on demand.
-        let pending_names: usize = cache.load().iter().map(|zone| zone.pending.len()).sum();
+        let pending_names = count_pending(&cache.load());
         let name_count = self.names();
         let fixed_bytes =
             FIXED_BYTES_PER_TREE_BYTE * self.bytes() + INDEX_BYTES_PER_NAME * name_count.max(pending_names);
@@ -320,6 +335,7 @@ impl Snapshot {
                 pending_names: name_count,
                 bytes: 0,
                 is_full: true,
+                has_just_finished: false,
             };
         }
 
@@ -333,15 +349,25 @@ impl Snapshot {
             fixed_bytes + zones.iter().map(|zone| zone.cached_rows.bytes()).sum::<usize>()
         };
         let is_full = used_bytes(&zones) > max_bytes;
-        if !is_full {
-            for zone in &mut zones {
-                zone.sign_pending(should_pause);
+        let had_pending_names = count_pending(&zones) > 0;
+        let previous = cache.load_full();
+        for zone in &mut zones {
+            // A rendering that cannot be finished must not keep an old version in service.
+            zone.last_complete = None;
+            if is_full {
+                continue;
+            }
+            zone.sign_pending(should_pause);
+            if !zone.pending.is_empty() && self.serves_chain() {
+                zone.last_complete = complete::newest(&previous).cloned().map(Arc::new);
             }
         }
+        let pending_names = count_pending(&zones);
         let progress = SigningProgress {
-            pending_names: zones.iter().map(|zone| zone.pending.len()).sum(),
+            pending_names,
             bytes: used_bytes(&zones),
             is_full,
+            has_just_finished: had_pending_names && pending_names == 0,
         };
         cache.store(Arc::new(zones));
         progress

@@ -3,11 +3,11 @@
 
 use super::{RenderedZone, policy::SigningPolicy};
 use crate::{
-    dnssec::{Unsignable, denial},
+    dnssec::{SignatureParams, Unsignable, denial, presigned::signatures_of},
     journal::Rr,
     name::DnsName,
-    node::Node,
-    rr::{RRSIG_ORIGINAL_TTL_OFFSET, RrSet, Rtype},
+    node::{Node, Set},
+    rr::{RRSIG_EXPIRATION_OFFSET, RRSIG_INCEPTION_OFFSET, RRSIG_ORIGINAL_TTL_OFFSET, RrSet, Rtype},
     serial,
     wire::{u16_at, u32_at},
 };
@@ -22,6 +22,13 @@ enum NameRole {
     Glue,
     /// Below a DNAME.
     Occluded,
+}
+
+/// What to do for a set whose signatures the row cache lacks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NewSignatures {
+    Make,
+    Fail,
 }
 
 impl RenderedZone {
@@ -83,7 +90,11 @@ impl RenderedZone {
     }
 
     /// Renders and signs the RRsets of one name, as they are stored in the row cache.
-    pub(super) fn render_row(&self, name: &DnsName) -> Result<Vec<RrSet>, Unsignable> {
+    pub(super) fn render_row(
+        &self,
+        name: &DnsName,
+        new_signatures: NewSignatures,
+    ) -> Result<Vec<RrSet>, Unsignable> {
         let Some((node, role)) = self.classify(name) else {
             return Ok(Vec::new());
         };
@@ -99,7 +110,8 @@ impl RenderedZone {
         if let Some(policy) = &self.policy
             && self.is_in_chain(name)
         {
-            self.sign(policy, name, role, &mut sets).ok_or(Unsignable)?;
+            self.sign(policy, name, role, new_signatures, &mut sets)
+                .ok_or(Unsignable)?;
         }
         Ok(sets)
     }
@@ -110,6 +122,7 @@ impl RenderedZone {
         policy: &SigningPolicy,
         name: &DnsName,
         role: NameRole,
+        new_signatures: NewSignatures,
         sets: &mut Vec<RrSet>,
     ) -> Option<()> {
         let zone = self.source.signing.get(self.apex.wire())?;
@@ -140,16 +153,46 @@ impl RenderedZone {
             if is_delegation || is_glue(set.rtype()) {
                 continue;
             }
+            let count_before = signatures.len();
+            signatures.extend(self.cached_signatures(name, set, terms).map(Box::from));
+            if signatures.len() > count_before {
+                continue;
+            }
+            if new_signatures == NewSignatures::Fail {
+                return None;
+            }
             let owner = self.owner(name, set.rtype())?;
             let rdatas = set.rdatas().iter().map(|rdata| &**rdata);
-            let new_signatures = zone
+            let made = zone
                 .sign(owner.wire(), set.rtype(), set.ttl_s(), rdatas, terms)
                 .ok()?;
-            signatures.extend(new_signatures.into_iter().map(Vec::into_boxed_slice));
+            signatures.extend(made.into_iter().map(Vec::into_boxed_slice));
         }
         // This set's TTL is a placeholder: `records` gives each signature the TTL of the set that it covers.
         sets.push(RrSet::new(Rtype::RRSIG, 0, signatures).ok()?);
         Some(())
+    }
+
+    /// Returns the signatures in a name's cached row that cover exactly `set`, for the validity period `terms`.
+    /// The cache holds only rows of this rendering's keys, so signing again would give the same bytes.
+    fn cached_signatures(
+        &self,
+        name: &DnsName,
+        set: &RrSet,
+        terms: SignatureParams,
+    ) -> impl Iterator<Item = &[u8]> {
+        let is_same = |cached: Set<'_>| {
+            let rdatas = set.rdatas().iter().map(|rdata| &**rdata);
+            cached.ttl_s == set.ttl_s() && cached.rdatas().eq(rdatas)
+        };
+        let rtype = set.rtype();
+        let row = self.cached_rows.node(name.wire());
+        let row = row.filter(|row| row.set(rtype).is_some_and(is_same));
+        let signatures = row.into_iter().flat_map(move |row| signatures_of(row, rtype));
+        signatures.filter(move |signature| {
+            u32_at(signature, RRSIG_INCEPTION_OFFSET) == Some(terms.inception)
+                && u32_at(signature, RRSIG_EXPIRATION_OFFSET) == Some(terms.expiration)
+        })
     }
 
     /// Returns the owner name of the `rtype` records of `name` and of their signatures: the hashed name for
@@ -167,7 +210,7 @@ impl RenderedZone {
         let mut sets = self.cached_rows.sets(name);
         // Render a row that is missing from the cache or stale.
         if sets.is_empty() || self.pending.contains(name) {
-            sets = self.render_row(name)?;
+            sets = self.render_row(name, NewSignatures::Make)?;
         }
         let mut records = Vec::new();
         for set in sets.iter().filter(|set| set.rtype() != Rtype::SOA) {

@@ -12,12 +12,16 @@ use arc_swap::ArcSwap;
 use axum::extract::FromRef;
 use bytes::Bytes;
 use chainfire_client::Client;
-use flashdns_core::{DnsName, RrSet, Snapshot, dnssec::roll::Timing};
+use flashdns_core::{DnsName, RrSet, Snapshot, dnssec::roll::Timing, serial};
 use flashdns_nameserver::{
     clock::Clock,
     config::Zones,
     store::{
-        keys::Keyring, primary::PrimaryZones, secondary::SecondaryZones, state::NamePage, state_task::Event,
+        keys::Keyring,
+        primary::{PrimaryZone, PrimaryZones},
+        secondary::SecondaryZones,
+        state::NamePage,
+        state_task::Event,
     },
     transfer::notify::ZoneId,
 };
@@ -25,7 +29,7 @@ use hearth_api::dry_run::DryRunState;
 use hearth_seal::Sealer;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::Authorizer;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use super::{ledger::QuotaLedger, zone_writer::ZoneLocks};
 
@@ -33,6 +37,8 @@ use super::{ledger::QuotaLedger, zone_writer::ZoneLocks};
 const SERVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a request waits for this server to load a change of a primary zone.
 const ZONE_LOAD_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a request waits for this server to sign a change of a primary zone.
+const SIGN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of stored names in one built-in zone, so that a tenant cannot fill Chainfire.
 pub(crate) const MAX_NAMES_PER_ZONE: usize = 10_000;
 /// Maximum number of record types at one name.
@@ -66,6 +72,7 @@ pub(crate) struct App {
     /// Encrypts secrets. Without it, TSIG and DNSSEC keys are unavailable.
     pub(crate) sealer: Option<Arc<Sealer>>,
     pub(crate) clock: Clock,
+    pub(crate) signing_progress: watch::Receiver<()>,
     /// The intervals of DNSSEC key rollovers.
     pub(crate) timing: Timing,
 }
@@ -180,6 +187,25 @@ impl App {
     /// whether the revision is served.
     pub(super) async fn wait_until_zone_served(&self, revision: i64) -> bool {
         self.wait_for(revision, ZONE_LOAD_TIMEOUT).await
+    }
+
+    /// Waits briefly until DNSSEC queries see this version of a zone, or a later one. They get the last completely
+    /// signed version.
+    pub(super) async fn wait_until_signed(&self, zone: &PrimaryZone) {
+        if self.store.is_dry_run() {
+            return;
+        }
+        let is_signed = |_: &()| {
+            let primaries = self.primaries.load();
+            let Some(current) = primaries.by_id.get(&zone.id) else {
+                return true;
+            };
+            let signed_serial = current.tree().signed_serial(self.clock.now_s());
+            !serial::is_newer(zone.serial(), signed_serial)
+        };
+        let mut progress = self.signing_progress.clone();
+        // A timeout is harmless: the write is committed, and the signer will reach it.
+        let _ = tokio::time::timeout(SIGN_TIMEOUT, progress.wait_for(is_signed)).await;
     }
 
     async fn wait_for(&self, revision: i64, max_wait: Duration) -> bool {

@@ -500,7 +500,9 @@ impl App {
         }
         if let Some(zone) = zone.primary() {
             // The change is committed, so a timeout here is not an error.
-            let _ = self.at_revision(&zone.id, revision).await;
+            if let Ok(changed) = self.at_revision(&zone.id, revision).await {
+                self.wait_until_signed(&changed).await;
+            }
         } else {
             self.wait_until_served(revision).await;
         }

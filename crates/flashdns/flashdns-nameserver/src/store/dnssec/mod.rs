@@ -16,6 +16,8 @@ pub mod import;
 pub mod pair;
 pub mod presign;
 pub mod rollover;
+pub mod signature_files;
+mod signature_saver;
 mod signer;
 
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair};

@@ -16,6 +16,7 @@ use hearth_service::{
 use hearth_types::ProjectId;
 use tokio::sync::watch;
 
+use super::{signature_files::SignatureFiles, signature_saver::SignatureSaver};
 use crate::{
     context::ServerContext,
     store::{inputs::TreeId, primary::PrimaryZones},
@@ -23,7 +24,8 @@ use crate::{
 
 /// How long one zone is signed before the task moves on to the next.
 const TIME_SLICE: Duration = Duration::from_millis(50);
-/// Delay after an idle period, so that a burst of changes is signed together.
+/// Delay before the built-in zones are signed after an idle period, so that a burst of changes is signed together.
+/// Primary zones have none, because their changes wait for the signer.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
 
 /// Memory limit for the cached signatures of one project's zones, or of the built-in zones: about 1.5 million
@@ -59,11 +61,22 @@ impl SignatureMemory {
 
     /// Signs a tree for one time slice. Returns the number of names that still have to be signed in advance.
     /// That is 0 if the tree is gone or unsigned, or if the memory limit is reached.
-    async fn sign(&mut self, shared: &ServerContext, id: &TreeId) -> Result<usize, TaskError> {
+    async fn sign(
+        &mut self,
+        shared: &ServerContext,
+        saver: &SignatureSaver,
+        id: &TreeId,
+    ) -> Result<usize, TaskError> {
         // The tree's budget includes the memory that it already uses, so take it out of the accounting. Its
         // new usage is added below.
         let previous = self.release(id).unwrap_or_default();
+        let mark_unsaved = || {
+            if let TreeId::Primary(zone_id) = id {
+                saver.mark_unsaved(zone_id);
+            }
+        };
         let Some(tree) = id.load(shared).filter(Snapshot::has_signing_keys) else {
+            mark_unsaved();
             return Ok(0);
         };
         let zone = id.zone(shared);
@@ -73,7 +86,12 @@ impl SignatureMemory {
         let server_free_bytes = MAX_SERVER_BYTES.saturating_sub(self.total_bytes);
         let available_bytes = project_free_bytes.min(server_free_bytes);
 
+        let files = saver.files.clone();
+        let zone_to_restore = zone.clone();
         let progress = tokio::task::spawn_blocking(move || {
+            if let Some(zone) = zone_to_restore {
+                files.restore(&zone);
+            }
             // `sign_ahead` first finds the changed names, and calls `is_time_up` only while it signs. The
             // time slice starts at the first call, because the search alone could use up the slice of a large
             // zone.
@@ -82,6 +100,9 @@ impl SignatureMemory {
             tree.sign_ahead(available_bytes, &is_time_up)
         })
         .await?;
+        if progress.has_just_finished {
+            mark_unsaved();
+        }
         if progress.is_full && !previous.is_full {
             tracing::warn!(
                 zone = zone.map(|zone| zone.reference()),
@@ -129,16 +150,25 @@ impl SigningQueue {
 #[hearth_service::boxed]
 pub async fn run(
     shared: SyncArc<ServerContext>,
-    changes: watch::Receiver<u32>,
+    files: SignatureFiles,
+    changes: watch::Receiver<()>,
     tasks: Tasks,
 ) -> Result<(), TaskError> {
-    tokio::select! {
-        () = tasks.stopping() => Ok(()),
-        result = sign_loop(&shared, changes) => result,
-    }
+    let saver = SignatureSaver::new(files);
+    let sign = async {
+        tokio::select! {
+            () = tasks.stopping() => Ok(()),
+            result = sign_loop(&shared, &saver, changes) => result,
+        }
+    };
+    tokio::try_join!(sign, saver.run(&shared, &tasks)).map(drop)
 }
 
-async fn sign_loop(shared: &ServerContext, mut changes: watch::Receiver<u32>) -> Result<(), TaskError> {
+async fn sign_loop(
+    shared: &ServerContext,
+    saver: &SignatureSaver,
+    mut changes: watch::Receiver<()>,
+) -> Result<(), TaskError> {
     let mut queue = SigningQueue::default();
     // The primary zones at the previous change, against which `TreeId::changed` compares.
     let mut previous_zones = Arc::new(PrimaryZones::default());
@@ -161,12 +191,13 @@ async fn sign_loop(shared: &ServerContext, mut changes: watch::Receiver<u32>) ->
             }
         }
         report_backlog(shared, &queue);
-        if was_idle {
+        if was_idle && queue.order == [TreeId::BuiltIn] {
             tokio::time::sleep(BATCH_DELAY).await;
         }
         if let Some(id) = queue.pop() {
-            let remaining = memory.sign(shared, &id).await?;
+            let remaining = memory.sign(shared, saver, &id).await?;
             queue.push(id, remaining);
+            shared.signing_progress.send_replace(());
         }
         report_backlog(shared, &queue);
     }

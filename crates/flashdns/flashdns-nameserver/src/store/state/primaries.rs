@@ -8,6 +8,7 @@ use hearth_service::tasks::chain;
 use super::State;
 use crate::catalog_zone;
 use crate::store::{
+    dnssec::signature_files::SignatureFiles,
     entries::Entry,
     primary::{self, Head, PrimaryZones, zone::ZoneBuilder},
 };
@@ -21,6 +22,11 @@ impl State {
         self.primaries.cluster = self.cluster_id;
         self.update_unsignable_metric();
         Some(self.primaries.clone())
+    }
+
+    /// Gives the zones of a restored state their saved signatures.
+    pub fn restore_signatures(&self, files: &SignatureFiles) {
+        files.restore_at_start(&self.primaries);
     }
 
     pub(super) fn remove_primary(&mut self, id: &str) {
