@@ -79,6 +79,10 @@ pub struct FlashDnsConfig {
     /// `public_addresses`.
     #[serde(default)]
     pub udp_threads: usize,
+    /// Network interfaces on which UDP queries are answered through AF_XDP, which bypasses the kernel's IP stack and
+    /// firewall. Default: none.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub xdp_interfaces: BTreeSet<String>,
     /// Whether responses vary the order of a name's A and AAAA records.
     #[serde(default = "enabled")]
     pub rotate_addresses: bool,
@@ -259,6 +263,8 @@ pub enum SettingsError {
     NoListener,
     #[error("`public_addresses` has the wildcard address {0}; list the addresses that clients use")]
     Wildcard(IpAddr),
+    #[error("`{0}` in `xdp_interfaces` is not the name of an interface; `ip link` lists them")]
+    InterfaceName(String),
     #[error("`tls_key` is set without `tls_certificate`")]
     KeyWithoutCertificate,
     /// `domain` is not a valid name, or is the root.
@@ -299,6 +305,13 @@ impl TransfersConfig {
     pub fn networks(&self) -> Result<Vec<Network>, NetworkTextError> {
         self.allow_networks.iter().map(|text| text.parse()).collect()
     }
+}
+
+/// Returns whether Linux allows this name for a network interface.
+fn is_interface_name(name: &str) -> bool {
+    const MAX_BYTES: usize = 15;
+    let is_forbidden = |character: char| character.is_whitespace() || matches!(character, '/' | ':' | '\0');
+    (1..=MAX_BYTES).contains(&name.len()) && !name.contains(is_forbidden)
 }
 
 /// Leaves out each address that a wildcard address in the same list covers.
@@ -372,6 +385,9 @@ impl FlashDnsConfig {
             .find(|address| address.is_unspecified())
         {
             return Err(SettingsError::Wildcard(*address));
+        }
+        if let Some(name) = self.xdp_interfaces.iter().find(|name| !is_interface_name(name)) {
+            return Err(SettingsError::InterfaceName(name.clone()));
         }
         if self.tls_key.is_some() && self.tls_certificate.is_none() {
             return Err(SettingsError::KeyWithoutCertificate);

@@ -8,7 +8,7 @@ use std::{
 use arc_swap::ArcSwap;
 use flashdns_core::{Snapshot, journal::Journal, tsig::Signer};
 use iam_client::Authorizer;
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use crate::{
     client::Client,
@@ -16,7 +16,7 @@ use crate::{
     config::Zones,
     dnstap::Tap,
     forward::Forwarder,
-    listener::{datagram::ReplySocket, rate_limit::RateLimiter, signing_queue::SigningQueue},
+    listener::{datagram::ReplySocket, rate_limit::RateLimiter, signing_queue::SigningQueue, xdp::XdpStatus},
     metrics::Metrics,
     network::Network,
     store::{
@@ -74,6 +74,10 @@ pub struct ServerContext {
     pub signing_transfers: Semaphore,
     /// The queries that wait for a signature.
     pub signing_queue: SigningQueue<SigningJob>,
+    /// Signalled whenever the background signer has worked on a zone.
+    pub signing_progress: watch::Sender<()>,
+    /// Which path serves UDP on the interfaces of `xdp_interfaces`.
+    pub xdp: XdpStatus,
     /// The clock for DNSSEC signatures.
     pub clock: Clock,
     /// The dnstap sink, if configured.

@@ -182,6 +182,8 @@ pub struct Metrics {
     pub(crate) tls_sessions: Counter,
     /// UDP replies that could not be sent.
     pub send_failures: Counter,
+    /// Frames received through AF_XDP.
+    pub(crate) xdp_frames: Counter,
     /// Rate-limited UDP replies, by action.
     pub(crate) limited: Family<LimitLabels, Counter>,
     /// UDP queries with a valid cookie or TSIG signature.
@@ -254,6 +256,11 @@ impl Metrics {
         registry.register_collector(Box::new(QueriesCollector(self.queries.clone())));
         registry.register("flashdns_serial", "Current zone serial", self.serial.clone());
         registry.register("flashdns_names", "Number of names served", self.names.clone());
+        registry.register(
+            "flashdns_xdp_frames",
+            "Frames received through AF_XDP",
+            self.xdp_frames.clone(),
+        );
         registry.register(
             "flashdns_bad_entries",
             "Keys or values in Chainfire that could not be read",

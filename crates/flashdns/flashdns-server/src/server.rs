@@ -4,7 +4,7 @@
 //! them, and publishes the snapshot from which the listeners answer queries. The *seal key* encrypts the
 //! secrets that are stored in Chainfire.
 
-use std::{io, net::SocketAddr, sync::Arc};
+use std::{collections::BTreeSet, io, net::SocketAddr, sync::Arc};
 
 use arc_swap::ArcSwap;
 use chainfire_client::Client;
@@ -20,12 +20,13 @@ use flashdns_nameserver::{
         certificate::{CertificateError, ServerTls},
         deferred, doh,
         rate_limit::RateLimiter,
-        tcp, udp,
+        tcp, udp, xdp,
     },
     metrics::Metrics,
     store::{
         cookies::{self, Secrets},
-        dnssec, feed, history,
+        dnssec::{self, signature_files::SignatureFiles},
+        feed, history,
         keys::Keyring,
         parse_cache, persist,
         secondary::SecondaryZones,
@@ -100,7 +101,9 @@ fn bind_hint(error: &io::Error) -> &'static str {
 /// The bound sockets on which DNS queries arrive.
 #[derive(Debug)]
 struct DnsListeners {
-    udp: Vec<std::net::UdpSocket>,
+    udp: Vec<Arc<std::net::UdpSocket>>,
+    /// The interfaces on which AF_XDP takes datagrams before they reach `udp`.
+    xdp_interfaces: BTreeSet<String>,
     tcp: Vec<TcpListener>,
     dot: Vec<TcpListener>,
     doh: Vec<doh::DohListener>,
@@ -123,7 +126,7 @@ impl DnsListeners {
             let (listener, sockets) = bind_tcp_and_udp(address, &listen_dns, threads).map_err(bind_error)?;
             plain_addresses.push(listener.local_addr().map_err(bind_error)?);
             tcp.push(listener);
-            udp.extend(sockets);
+            udp.extend(sockets.into_iter().map(Arc::new));
         }
 
         let mut dot = Vec::new();
@@ -138,6 +141,7 @@ impl DnsListeners {
         let doh = doh::DohListener::bind_all(listen_doh).await?;
         Ok(Self {
             udp,
+            xdp_interfaces: config.flashdns.xdp_interfaces.clone(),
             tcp,
             dot,
             doh,
@@ -148,6 +152,10 @@ impl DnsListeners {
 
     /// Spawns one task for each socket.
     fn spawn(self, shared: &SyncArc<ServerContext>, identity: &Identity, tasks: &Tasks) {
+        for interface in self.xdp_interfaces {
+            let task = xdp::run(interface, self.udp.clone(), shared.clone(), tasks.clone());
+            tasks.spawn("dns-xdp", Kind::Critical, task);
+        }
         for socket in self.udp {
             let task = udp::run(socket, shared.clone(), tasks.clone());
             tasks.spawn("dns-udp", Kind::Critical, task);
@@ -281,6 +289,8 @@ impl Server {
             signing_transfers: Semaphore::new(MAX_SIGNING_TRANSFERS),
             primary_transfers: Semaphore::new(MAX_TRANSFERS),
             signing_queue: Default::default(),
+            signing_progress: Default::default(),
+            xdp: Default::default(),
             clock: Clock::default(),
         });
 
@@ -370,6 +380,7 @@ impl Server {
             Kind::Critical,
             secondary::run(refresh_context, snapshots_rx.clone()),
         );
+        let signature_files = SignatureFiles::new(&self.data_dir);
         let state_task = StateTask {
             state: self.state,
             // No replacement for `state` is being rebuilt from history yet.
@@ -421,7 +432,12 @@ impl Server {
             let timing = self.rollover_timing;
             let task = dnssec::rollover::run(self.client.clone(), sealer, clock, timing, tasks.clone());
             tasks.spawn("dnssec", Kind::Critical, task);
-            let task = dnssec::presign::run(self.shared.clone(), serial_rx.clone(), tasks.clone());
+            let task = dnssec::presign::run(
+                self.shared.clone(),
+                signature_files,
+                snapshots_rx.clone(),
+                tasks.clone(),
+            );
             tasks.spawn("signer", Kind::Critical, task);
         }
         let task = flashdns_nameserver::listener::signing::run(self.shared.clone(), tasks.clone());
@@ -512,6 +528,7 @@ impl ApiTask {
             secondaries: self.shared.secondaries.clone(),
             sealer: self.sealer,
             clock: self.shared.clock.clone(),
+            signing_progress: self.shared.signing_progress.subscribe(),
             timing: self.rollover_timing,
             notify_requests: self.notify_requests,
             primaries: self.shared.primaries.clone(),
@@ -553,6 +570,7 @@ fn restore_saved_state(state: &mut State, data_dir: &std::path::Path, zones: &Ar
             tracing::info!(revision = saved.serial_revision, "answering from the saved state");
             let parsed = parse_cache::load(data_dir, zones, &saved.entries);
             state.restore(saved, parsed);
+            state.restore_signatures(&SignatureFiles::new(data_dir));
         }
         Ok(None) => {}
         Err(error) => {

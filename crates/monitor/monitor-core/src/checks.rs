@@ -126,6 +126,7 @@ checks! {
     ZONE_STALE "dns-zone-stale" Warning;
     NOTIFY_REJECTED "dns-notify-rejected" Warning;
     DS_PENDING "dns-ds-pending" Warning;
+    XDP_UNAVAILABLE "dns-xdp-unavailable" Warning;
     DIRECTORY_UNREACHABLE "directory-unreachable" Warning;
     NOTIFICATION_FAILED "notification-failed" Warning;
     CHECK_FAILED "check-failed" Warning;

@@ -440,6 +440,41 @@ pub struct DnsFacts {
     pub rejected_notifies: Vec<ZoneProblem>,
     /// The zones with a KSK whose DS record is not yet in the parent zone. `detail` holds the key tag.
     pub awaiting_ds: Vec<ZoneProblem>,
+    /// The interfaces that are configured for AF_XDP.
+    pub xdp: Vec<XdpInterface>,
+}
+
+impl DnsFacts {
+    /// Describes which path serves UDP on each interface. Empty if only the sockets are configured.
+    #[must_use]
+    pub fn udp_paths(&self) -> String {
+        let describe = |status: &XdpInterface| {
+            let XdpInterface {
+                interface,
+                mode,
+                queues,
+                ..
+            } = status;
+            match status.problem {
+                Some(_) => format!("{interface}: sockets"),
+                None => format!("{interface}: AF_XDP ({mode}, queues: {queues})"),
+            }
+        };
+        let paths: Vec<String> = self.xdp.iter().map(describe).collect();
+        paths.join(", ")
+    }
+}
+
+/// The path that serves UDP on one interface.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct XdpInterface {
+    pub interface: String,
+    /// `native` or `generic`.
+    pub mode: String,
+    pub queues: usize,
+    /// Why the sockets serve in place of AF_XDP.
+    pub problem: Option<String>,
 }
 
 /// A zone with a problem.

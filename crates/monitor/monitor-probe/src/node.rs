@@ -11,7 +11,7 @@ use hearth_node::Process;
 use hearth_service::clock::now_ms;
 use monitor_core::ProcessHealth;
 use monitor_core::facts::{
-    ApiAddressFacts, ChainfireFacts, GuardFacts, NodeFacts, ProcessFacts, RolloutFailureFacts,
+    ApiAddressFacts, ChainfireFacts, DnsFacts, GuardFacts, NodeFacts, ProcessFacts, RolloutFailureFacts,
 };
 use serde::Deserialize;
 
@@ -224,6 +224,13 @@ impl Probe {
         );
         facts.stranded = deleted_projects_with_resources.unwrap_or_default();
         facts.failing_directories = failing_directories;
+        let flashdns = facts
+            .processes
+            .iter_mut()
+            .find(|process| process.role == "flashdns");
+        if let Some((flashdns, udp_paths)) = flashdns.zip(dns.as_ref().map(DnsFacts::udp_paths)) {
+            flashdns.health.detail = udp_paths;
+        }
         facts.dns = dns;
         facts.failing_targets = failing_targets.unwrap_or_default();
         facts.feature_level = feature_level;

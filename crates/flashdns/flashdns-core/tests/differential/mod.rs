@@ -20,7 +20,7 @@ pub(crate) mod zones;
 
 use std::collections::BTreeMap;
 
-use crate::common::load;
+use crate::common::{self, load};
 use flashdns_core::{Catalog, DnsName, Outcome, Rtype, Transport, answer, zonefile::ZoneFile};
 use reference_server::{ReferenceServer, ServerKind};
 use reply::Reply;

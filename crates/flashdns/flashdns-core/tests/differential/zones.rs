@@ -1,8 +1,8 @@
-//! Generates random zones and queries, deterministically from a seed.
+//! Generates random zones and queries, deterministically from a seed. The tests of flashdns-server include this file.
 
 use std::{collections::BTreeMap, fmt::Write};
 
-use crate::common::{
+use super::common::{
     Edns,
     codes::{A, AAAA, ANY, CAA, CNAME, DNAME, DS, MX, NS, PRIVATE_TYPE, SOA, SRV, TXT},
     query,

@@ -4,9 +4,14 @@
 use std::{
     io,
     net::{SocketAddr, UdpSocket},
+    os::fd::AsRawFd,
 };
 
-use nix::sys::socket::{setsockopt, sockopt};
+use nix::{
+    errno::Errno,
+    libc,
+    sys::socket::{setsockopt, sockopt},
+};
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
 
@@ -27,8 +32,29 @@ pub fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
     } else {
         setsockopt(&socket, sockopt::Ipv4PacketInfo, &is_wildcard)?;
     }
+    forbid_fragments(&socket, address)?;
     bind(&socket, address)?;
     Ok(socket.into())
+}
+
+/// Sends responses whole and with DF, and ignores reports of a smaller path MTU, which anybody can forge (RFC 9715).
+/// The kernel then also skips generating an IPv4 identification.
+fn forbid_fragments(socket: &Socket, address: SocketAddr) -> io::Result<()> {
+    let (level, option, probe) = match address {
+        SocketAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_PROBE),
+        SocketAddr::V6(_) => (
+            libc::IPPROTO_IPV6,
+            libc::IPV6_MTU_DISCOVER,
+            libc::IPV6_PMTUDISC_PROBE,
+        ),
+    };
+    let size = size_of_val(&probe) as libc::socklen_t;
+    #[expect(unsafe_code, reason = "the option has no wrapper in nix or socket2")]
+    // SAFETY: the kernel reads `size` bytes, which is the size of `probe`.
+    let result =
+        unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, (&raw const probe).cast(), size) };
+    Errno::result(result)?;
+    Ok(())
 }
 
 /// Binds a TCP listener. `[::]` also accepts IPv4 connections, unless `others` has an IPv4 address with the

@@ -2,7 +2,7 @@
 
 use std::{
     io::{self, IoSlice, IoSliceMut},
-    net::{SocketAddr, UdpSocket},
+    net::{IpAddr, SocketAddr, UdpSocket},
     os::fd::AsRawFd,
     sync::Arc,
 };
@@ -10,7 +10,7 @@ use std::{
 use flashdns_core::limits::MAX_UDP_REPLY;
 use nix::{
     errno::Errno,
-    libc::{in_pktinfo, in6_pktinfo},
+    libc::{in_addr, in_pktinfo, in6_addr, in6_pktinfo},
     sys::socket::{
         ControlMessage, ControlMessageOwned, MsgFlags, MultiHeaders, SockaddrStorage, recvmmsg, sendmmsg,
         sendmsg, sendto,
@@ -46,6 +46,25 @@ impl LocalAddress {
                 Some(Self::V6(info))
             }
             _ => None,
+        }
+    }
+
+    /// Returns the address for sending from `address` on the interface that the routing table chooses.
+    pub(super) fn routed(address: IpAddr) -> Self {
+        match address {
+            IpAddr::V4(address) => Self::V4(in_pktinfo {
+                ipi_ifindex: 0,
+                ipi_spec_dst: in_addr {
+                    s_addr: address.to_bits().to_be(),
+                },
+                ipi_addr: in_addr { s_addr: 0 },
+            }),
+            IpAddr::V6(address) => Self::V6(in6_pktinfo {
+                ipi6_addr: in6_addr {
+                    s6_addr: address.octets(),
+                },
+                ipi6_ifindex: 0,
+            }),
         }
     }
 

@@ -12,3 +12,4 @@ pub mod signing;
 pub mod signing_queue;
 pub mod tcp;
 pub mod udp;
+pub mod xdp;

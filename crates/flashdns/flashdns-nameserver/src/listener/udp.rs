@@ -29,8 +29,11 @@ use crate::{
 
 /// Serves `socket` on a dedicated thread until shutdown.
 #[hearth_service::boxed]
-pub async fn run(socket: UdpSocket, shared: SyncArc<ServerContext>, tasks: Tasks) -> Result<(), TaskError> {
-    let socket = Arc::new(socket);
+pub async fn run(
+    socket: Arc<UdpSocket>,
+    shared: SyncArc<ServerContext>,
+    tasks: Tasks,
+) -> Result<(), TaskError> {
     let stop = Arc::new(AtomicBool::new(false));
     let (result_sender, mut result_receiver) = oneshot::channel();
     let thread = {

@@ -59,6 +59,7 @@ async fn report(
         "stale": stale,
         "rejected_notifies": rejected,
         "awaiting_ds": awaiting_ds,
+        "xdp": context.xdp.list(),
     })))
 }
 

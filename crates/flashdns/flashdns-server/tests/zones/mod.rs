@@ -21,6 +21,7 @@ mod signing;
 mod tenants;
 mod transfer_access;
 mod unbound;
+mod xdp;
 
 use std::net::UdpSocket;
 

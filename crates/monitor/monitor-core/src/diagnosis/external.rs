@@ -2,7 +2,8 @@
 //! notification targets.
 
 use crate::checks::{
-    DIRECTORY_UNREACHABLE, DS_PENDING, NOTIFICATION_FAILED, NOTIFY_REJECTED, ZONE_STALE, ZONE_UNSERVED,
+    DIRECTORY_UNREACHABLE, DS_PENDING, NOTIFICATION_FAILED, NOTIFY_REJECTED, XDP_UNAVAILABLE, ZONE_STALE,
+    ZONE_UNSERVED,
 };
 use crate::facts::{ClusterFacts, DnsFacts, ZoneProblem};
 use crate::finding::Finding;
@@ -15,6 +16,7 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     for (machine, node_facts) in facts.reported().filter(|(_, node_facts)| !node_facts.drill) {
         if let Some(dns) = &node_facts.dns {
             check_zones(&machine.name, dns, findings);
+            check_xdp(&machine.name, dns, findings);
         }
         for (name, reason) in node_facts.failing_directories.iter().flatten() {
             let cause = format!("the users of the directory {name} may be unable to sign in: {reason}");
@@ -25,6 +27,19 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
             let cause = format!("cannot notify {name}: {reason}");
             let fix = "remove the cause, then run `hearth notification target test NAME`";
             findings.push(NOTIFICATION_FAILED.cluster_finding(cause, fix));
+        }
+    }
+}
+
+fn check_xdp(node: &str, dns: &DnsFacts, findings: &mut Vec<Finding>) {
+    for status in &dns.xdp {
+        if let Some(problem) = &status.problem {
+            let cause = format!(
+                "DNS on {} is served by the slower sockets: {problem}",
+                status.interface
+            );
+            let fix = "remove the cause and restart FlashDNS, or take the interface out of `flashdns.xdp_interfaces`";
+            findings.push(XDP_UNAVAILABLE.finding(node, cause, fix));
         }
     }
 }

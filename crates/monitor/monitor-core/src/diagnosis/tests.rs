@@ -315,6 +315,13 @@ const FAULTS: &[(&str, &str, Injection)] = &[
     ("dns-notify-rejected@b", "example.org", |cluster| {
         cluster.dns(B).rejected_notifies.push(zone())
     }),
+    ("dns-xdp-unavailable@b", "eth0", |cluster| {
+        cluster.dns(B).xdp.push(XdpInterface {
+            interface: "eth0".into(),
+            problem: Some("refused".into()),
+            ..Default::default()
+        })
+    }),
     ("dns-ds-pending@", "example.org", |cluster| {
         cluster.each_node(|node| node.dns.get_or_insert_default().awaiting_ds.push(zone()))
     }),
