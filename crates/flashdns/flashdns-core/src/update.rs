@@ -15,6 +15,8 @@
 //!
 //! The type ANY stands for the whole name instead of one set.
 
+pub mod policy;
+
 use std::collections::BTreeMap;
 
 use crate::{

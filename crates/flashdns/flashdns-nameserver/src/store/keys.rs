@@ -87,7 +87,7 @@ pub type Keyring = HashMap<DnsName, KnownKey>;
 
 /// An error while parsing or decrypting a stored key.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum KeyError {
+pub enum KeyError {
     #[error("the key name is not in canonical form")]
     Name,
     #[error(transparent)]
@@ -166,7 +166,7 @@ pub fn id(value: &[u8]) -> String {
 }
 
 /// Reads a stored key. Its source is stored separately; `key_source::attach` applies it afterwards.
-pub(crate) fn parse(sealer: Option<&Sealer>, name: &DnsName, value: &[u8]) -> Result<KnownKey, KeyError> {
+pub fn parse(sealer: Option<&Sealer>, name: &DnsName, value: &[u8]) -> Result<KnownKey, KeyError> {
     FORMAT.check_json("", "version", value)?;
     let stored: StoredKey = serde_json::from_slice(value)?;
     let algorithm = tsig::Algorithm::from_name(&stored.algorithm);

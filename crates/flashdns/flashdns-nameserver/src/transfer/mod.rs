@@ -6,6 +6,7 @@ pub mod local_address;
 pub mod notify;
 pub mod notify_queue;
 pub mod outbound;
+pub mod peer_keys;
 pub mod remotes;
 pub mod secondary;
 mod source;

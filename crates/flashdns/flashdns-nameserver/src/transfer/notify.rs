@@ -60,17 +60,21 @@ struct NotifyPlan {
     targets: BTreeMap<SocketAddr, NotifyKey>,
     /// Whether the servers in the zone's NS records are notified in addition to `targets`.
     notifies_nameservers: bool,
-    nameserver_key: NotifyKey,
+    /// The addresses of those servers, as last resolved.
+    nameserver_addresses: Vec<SocketAddr>,
+    /// The name servers with their keys. An entry of `targets` for the same address takes precedence.
+    nameserver_targets: BTreeMap<SocketAddr, NotifyKey>,
     /// Whether a catalog zone lists this zone.
     is_catalog_member: bool,
 }
 
 impl NotifyPlan {
-    /// Also notifies the zone's name servers. If several settings ask for that, the first one's key is used.
-    fn include_nameservers(&mut self, key: NotifyKey) {
+    /// Also notifies the zone's name servers. If several settings ask for that, the first one's keys are used.
+    fn include_nameservers(&mut self, key_for: impl Fn(SocketAddr) -> NotifyKey) {
         if !self.notifies_nameservers {
             self.notifies_nameservers = true;
-            self.nameserver_key = key;
+            let addresses = self.nameserver_addresses.iter();
+            self.nameserver_targets = addresses.map(|&target| (target, key_for(target))).collect();
         }
     }
 }
@@ -199,12 +203,17 @@ impl Notifier {
 
     /// Computes a zone's targets. Returns `None` if the zone no longer exists or has no records.
     fn plan(&self, id: &ZoneId) -> Option<NotifyPlan> {
+        let nameserver_addresses = self
+            .sent
+            .get(id)
+            .map_or(&[][..], |sent| &sent.nameserver_addresses);
         let empty_plan = |name: &DnsName, tree: &Snapshot, is_catalog_member| NotifyPlan {
             name: name.clone(),
             tree: tree.clone(),
             targets: BTreeMap::new(),
             notifies_nameservers: false,
-            nameserver_key: UNSIGNED,
+            nameserver_addresses: nameserver_addresses.to_vec(),
+            nameserver_targets: BTreeMap::new(),
             is_catalog_member,
         };
         let cluster_has_catalog = self.shared.zones.catalog.is_some();
@@ -253,7 +262,7 @@ impl Notifier {
             plan.targets.entry(*target).or_insert(UNSIGNED);
         }
         if self.config.notify_nameservers {
-            plan.include_nameservers(UNSIGNED);
+            plan.include_nameservers(|_| UNSIGNED);
         }
     }
 
@@ -261,21 +270,16 @@ impl Notifier {
     /// an unexpected owner.
     fn add_targets(&self, plan: &mut NotifyPlan, policy: TransferPolicy<'_>) {
         let keyring = self.shared.keys.load();
-        let stored_key = policy
-            .options
-            .notify_key
-            .as_ref()
-            .and_then(|name| keyring.get(name));
-        let key = || {
-            stored_key
-                .filter(|stored_key| policy.trusts(stored_key))
-                .map(|stored_key| stored_key.key.clone())
+        let key_for = |target: SocketAddr| {
+            let name = policy.options.notify_key_for(target.ip())?;
+            let stored_key = keyring.get(&name).filter(|key| policy.trusts(key))?;
+            Some(stored_key.key.clone())
         };
-        for target in &policy.options.notify {
-            plan.targets.entry(*target).or_insert_with(key);
+        for &target in &policy.options.notify {
+            plan.targets.entry(target).or_insert_with(|| key_for(target));
         }
         if policy.options.notifies_nameservers() {
-            plan.include_nameservers(key());
+            plan.include_nameservers(key_for);
         }
     }
 
@@ -310,13 +314,8 @@ impl Notifier {
             return false;
         }
 
-        let sent = self.sent.entry(id.clone()).or_default();
-        if notifies_nameservers {
-            for target in &sent.nameserver_addresses {
-                plan.targets
-                    .entry(*target)
-                    .or_insert_with(|| plan.nameserver_key.clone());
-            }
+        for (target, key) in std::mem::take(&mut plan.nameserver_targets) {
+            plan.targets.entry(target).or_insert(key);
         }
 
         self.update_queues(id, plan, &wire);
@@ -330,7 +329,7 @@ impl Notifier {
             ZoneId::Primary(id) => self.primaries.by_id.get(id).map(|zone| zone.head.project),
             ZoneId::BuiltIn(_) | ZoneId::Secondary(_) => None,
         };
-        let Some(sent) = self.sent.get_mut(id) else { return };
+        let sent = self.sent.entry(id.clone()).or_default();
 
         // Targets with the same key share one message.
         let mut messages_by_key = HashMap::new();
