@@ -31,7 +31,7 @@ use flashdns_nameserver::store::{
     dnssec::{
         self, DnssecError, StoredZone as KeySet,
         import::{ForeignKey, ImportError, MAX_KEYS},
-        pair::KeyFile,
+        pair::{KeyFile, KeyFileError},
     },
     primary::Head,
     record,
@@ -46,7 +46,7 @@ use super::{
     zone_ref::ZoneRef,
 };
 
-const SIGN: &str = "dns.zone.sign";
+pub(super) const SIGN: &str = "dns.zone.sign";
 
 /// Computes a zone's new key set from its current one. `None` means that the zone is not signed.
 type KeySetEdit<'a> = &'a (dyn Fn(Option<KeySet>) -> Result<Option<KeySet>, ApiError> + Sync);
@@ -65,6 +65,9 @@ enum ChainSetting {
 pub(super) fn import_error(error: ImportError) -> ApiError {
     match error {
         ImportError::Dnssec(error) => key_set_error(error),
+        ImportError::NoKsk => invalid(format!("cannot import the keys: {error}")).hint(
+            "a KSK has the flags 257; if the parent's DS refers to a key with the flags 256, roll over to a KSK on the old server first",
+        ),
         other => invalid(format!("cannot import the keys: {other}")),
     }
 }
@@ -105,11 +108,25 @@ pub(super) fn parse_imported_key(
         Some(text) => Some(parse_dnskey(zone, text)?),
         None => None,
     };
-    let read_private_key = |text| {
-        KeyFile::read(text, supplied_dnskey.as_deref().map(keys::algorithm), now_s)
-            .map_err(|error| invalid(format!("cannot read the private key: {error}")))
+    let algorithm = supplied_dnskey.as_deref().map(keys::algorithm);
+    let is_known_zsk = supplied_dnskey
+        .as_deref()
+        .is_some_and(|dnskey| !keys::is_secure_entry_point(dnskey));
+    let private_key_file = match key
+        .private_key
+        .as_deref()
+        .map(|text| KeyFile::read(text, algorithm, now_s))
+    {
+        None => None,
+        Some(Ok(file)) => Some(file),
+        // Resolvers may have cached this key's signatures, so it is published. The KSK signs in its place.
+        Some(Err(KeyFileError::ShortRsa)) if is_known_zsk => None,
+        Some(Err(error @ (KeyFileError::ShortRsa | KeyFileError::Algorithm(_)))) => {
+            return Err(invalid(format!("cannot read the private key: {error}"))
+                .hint("roll the zone over to a supported key on the old server first"));
+        }
+        Some(Err(error)) => return Err(invalid(format!("cannot read the private key: {error}"))),
     };
-    let private_key_file = key.private_key.as_deref().map(read_private_key).transpose()?;
 
     // Without an explicit role, the DNSKEY's SEP flag decides.
     let is_ksk = if let Some(role) = key.role {
@@ -148,7 +165,24 @@ pub(super) fn parse_imported_key(
     })
 }
 
-fn parse_denial(denial: &Denial) -> Result<signing::Denial, ApiError> {
+/// Parses the keys of one request.
+pub(super) fn parse_imported_keys(
+    zone: &DnsName,
+    keys: &[ImportedKey],
+    now_s: u64,
+) -> Result<Vec<ForeignKey>, ApiError> {
+    if !(1..=MAX_KEYS).contains(&keys.len()) {
+        return Err(invalid(format!("an import needs 1 to {MAX_KEYS} keys")));
+    }
+    keys.iter()
+        .map(|key| parse_imported_key(zone, key, now_s))
+        .collect()
+}
+
+pub(super) fn parse_denial(denial: &Denial) -> Result<signing::Denial, ApiError> {
+    if denial.chain && denial.mode == DenialMode::Compact {
+        return Err(invalid("`chain` applies only to NSEC and NSEC3"));
+    }
     match denial.mode {
         DenialMode::Nsec3 => {
             // Zone files write an empty salt as `-`.
@@ -192,7 +226,7 @@ fn denial_view(denial: &signing::Denial) -> Denial {
     }
 }
 
-fn key_set_error(error: DnssecError) -> ApiError {
+pub(super) fn key_set_error(error: DnssecError) -> ApiError {
     match error {
         DnssecError::NoSealKey => no_seal_key(),
         other => ApiError::internal("reading the zone's keys", other),
@@ -382,14 +416,10 @@ impl App {
         import: ImportKeys,
     ) -> Result<DnssecStatus, ApiError> {
         let zone = self.open_signable_zone(ctx, SIGN, zone)?;
-        if !(1..=MAX_KEYS).contains(&import.keys.len()) {
-            return Err(invalid(format!("an import needs 1 to {MAX_KEYS} keys")));
-        }
         let name = zone.name();
-        let sealer = self.sealer()?;
         let now_s = self.clock.now_s();
-        let keys = import.keys.iter().map(|key| parse_imported_key(name, key, now_s));
-        let keys = keys.collect::<Result<Vec<_>, _>>()?;
+        let keys = parse_imported_keys(name, &import.keys, now_s)?;
+        let sealer = self.sealer()?;
         let add = |current: Option<KeySet>| {
             let mut key_set = current.unwrap_or_else(|| {
                 // The zone is migrating from a server that answers NXDOMAIN for missing names. NSEC keeps
@@ -414,9 +444,6 @@ impl App {
         denial: Denial,
     ) -> Result<DnssecStatus, ApiError> {
         let zone = self.open_signable_zone(ctx, SIGN, zone)?;
-        if denial.chain && denial.mode == DenialMode::Compact {
-            return Err(invalid("`chain` applies only to NSEC and NSEC3"));
-        }
         if denial.chain && zone.primary().is_none() {
             return Err(invalid(
                 "`chain` applies only to primary zones: that of a built-in zone would list every project's names",

@@ -14,7 +14,10 @@ use flashdns_core::{
     DnsName, RrSet, Rtype, text,
     zonefile::{self, Admission, Note, NoteKind, ZoneContents, ZoneFileError},
 };
-use flashdns_nameserver::model::{Edit, NameData, Names, ZoneOptions};
+use flashdns_nameserver::{
+    model::{Edit, NameData, Names, ZoneOptions},
+    store::primary::PrimaryZone,
+};
 // Under the name `Path`, utoipa would describe its parameters a second time.
 use hearth_api::Path as PathParams;
 use hearth_api::{Json, Query};
@@ -46,7 +49,42 @@ pub(super) struct ParsedZoneFile {
     has_soa: bool,
     /// Number of apex record sets (SOA and NS) that were skipped because the server manages them.
     skipped_apex_sets: usize,
-    notes: Vec<Note>,
+    /// Lines whose records were not imported.
+    pub(super) skipped: Vec<ImportNote>,
+    pub(super) warnings: Vec<ImportNote>,
+}
+
+impl ParsedZoneFile {
+    /// Adds a warning that concerns no particular line.
+    pub(super) fn warn(&mut self, reason: String) {
+        let mut note = ImportNote::default();
+        note.reason = reason;
+        self.warnings.push(note);
+    }
+
+    fn add_note(&mut self, note: Note) {
+        let mut view = ImportNote::default();
+        view.reason = note.reason.to_owned();
+        view.file = note.file;
+        view.lines = note.lines;
+        view.count = note.count;
+        match note.kind {
+            NoteKind::Skipped => self.skipped.push(view),
+            NoteKind::Warning => self.warnings.push(view),
+        }
+    }
+
+    /// Keeps the zone's NS records if the file has none. DNS hosting providers often omit their own from an
+    /// export.
+    pub(super) fn keep_nameservers_of(&mut self, zone: &PrimaryZone) {
+        let apex = &zone.head.name;
+        if let Some(servers) = zone.get(apex).set(Rtype::NS) {
+            let apex_data = self.names.entry(apex.clone()).or_default();
+            if apex_data.set(Rtype::NS).is_none() {
+                apex_data.put(servers.clone());
+            }
+        }
+    }
 }
 
 /// The zone that the path of an import names.
@@ -252,12 +290,17 @@ impl App {
         if is_project_builtin && has_ns {
             skipped_apex_sets += 1;
         }
-        Ok(ParsedZoneFile {
+        let mut parsed = ParsedZoneFile {
             names,
             has_soa,
             skipped_apex_sets,
-            notes: contents.notes,
-        })
+            skipped: Vec::new(),
+            warnings: Vec::new(),
+        };
+        for note in contents.notes {
+            parsed.add_note(note);
+        }
+        Ok(parsed)
     }
 
     async fn import_into(
@@ -269,20 +312,13 @@ impl App {
         let mut parsed = self
             .read_zone_file(Some(zone), zone.name(), import.file, import.includes)
             .await?;
-        let mut names = std::mem::take(&mut parsed.names);
         if !parsed.has_soa {
-            self.complete_file_without_soa(zone, &mut names).await?;
+            self.complete_file_without_soa(zone, &mut parsed.names).await?;
         }
-        // DNS hosting providers often omit their own NS records from an export, so keep the existing ones.
-        let current_ns = zone
-            .primary()
-            .and_then(|primary| primary.get(zone.name()).set(Rtype::NS).cloned());
-        if let Some(servers) = current_ns {
-            let apex = names.entry(zone.name().clone()).or_default();
-            if apex.set(Rtype::NS).is_none() {
-                apex.put(servers);
-            }
+        if let Some(primary) = zone.primary() {
+            parsed.keep_nameservers_of(primary);
         }
+        let names = std::mem::take(&mut parsed.names);
         let editor = Editor::new(ctx, "zone file imported");
         let replaced = self.replace_zone(&editor, zone, names, import.dry_run).await?;
         // The diff reveals existing records, so it needs the permission to list them.
@@ -323,7 +359,35 @@ impl App {
         Ok(())
     }
 
-    /// Creates a primary zone from a zone file. A missing SOA or NS record gets its default.
+    /// Gives a new zone the default SOA and NS records if its file lacks them.
+    pub(super) fn complete_new_apex(
+        &self,
+        zone: &DnsName,
+        parsed: &mut ParsedZoneFile,
+    ) -> Result<(), ApiError> {
+        // An empty list selects the name servers of the cluster.
+        let nameservers = Vec::new();
+        for default in self.default_apex(zone, nameservers, INITIAL_SERIAL)? {
+            let apex = parsed.names.entry(zone.clone()).or_default();
+            if apex.set(default.rtype()).is_some() {
+                continue;
+            }
+            apex.put(default.clone());
+            if default.rtype() == Rtype::NS {
+                let hosts = default
+                    .rdatas()
+                    .iter()
+                    .map(|rdata| text::format_rdata(Rtype::NS, rdata));
+                let hosts = Vec::from_iter(hosts).join(", ");
+                parsed.warn(format!(
+                    "the zone has no NS records, so it gets the cluster's: {hosts}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Creates a primary zone from a zone file.
     async fn import_new(
         &self,
         ctx: &OpContext,
@@ -334,15 +398,8 @@ impl App {
         let mut parsed = self
             .read_zone_file(existing_zone, &name, import.file, import.includes)
             .await?;
-        let mut names = std::mem::take(&mut parsed.names);
-        let apex = names.entry(name.clone()).or_default();
-        // An empty list selects the name servers of the cluster.
-        let nameservers = Vec::new();
-        for default in self.default_apex(&name, nameservers, INITIAL_SERIAL)? {
-            if apex.set(default.rtype()).is_none() {
-                apex.put(default);
-            }
-        }
+        self.complete_new_apex(&name, &mut parsed)?;
+        let names = std::mem::take(&mut parsed.names);
         let mut new_zone = NewPrimary {
             name,
             project: import.project,
@@ -406,17 +463,8 @@ fn build_report(
     report.transactions = replaced.transactions;
     report.passed_over = parsed.skipped_apex_sets;
     report.dry_run = dry_run;
-    for note in parsed.notes {
-        let mut view = ImportNote::default();
-        view.reason = note.reason.to_owned();
-        view.file = note.file;
-        view.lines = note.lines;
-        view.count = note.count;
-        match note.kind {
-            NoteKind::Skipped => report.skipped.push(view),
-            NoteKind::Warning => report.warnings.push(view),
-        }
-    }
+    report.skipped = parsed.skipped;
+    report.warnings = parsed.warnings;
     if shows_diff {
         add_diff(&mut report, edits);
     }

@@ -20,6 +20,7 @@ use flashdns_nameserver::store::{
     key_source::{self, KeySource},
     keys::{self, KnownKey},
 };
+use hearth_seal::Sealer;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{AuthnError, DNS_KEYS_AUDIENCE, OpContext, ResourceRef, access};
 
@@ -40,6 +41,15 @@ const MAX_SECRET_BYTES: usize = 128;
 
 /// Maximum number of zones, of names and of types in a key's scope.
 const MAX_SCOPE_ENTRIES: usize = 64;
+
+/// A new key that is ready to be stored.
+pub(super) struct SealedKey {
+    pub(super) key: KnownKey,
+    /// The condition that no key has its name.
+    pub(super) is_absent: Compare,
+    /// They belong in one transaction, so that the key always has its source and can be revoked.
+    pub(super) writes: [Op; 3],
+}
 
 fn key_details(ctx: &OpContext, name: &DnsName, tsig_key: &KnownKey) -> KeyDetails {
     let mut details = KeyDetails::default();
@@ -79,7 +89,14 @@ fn parse_pattern(text: &str) -> Result<DnsName, ApiError> {
     Ok(pattern)
 }
 
-fn parse_key_name(name: &str) -> Result<DnsName, ApiError> {
+pub(super) fn parse_algorithm(name: &str) -> Result<Algorithm, ApiError> {
+    Algorithm::from_name(name).ok_or_else(|| {
+        let supported = Algorithm::ALL.map(Algorithm::name).join(", ");
+        invalid(format!("unsupported algorithm `{name}`; use one of {supported}"))
+    })
+}
+
+pub(super) fn parse_key_name(name: &str) -> Result<DnsName, ApiError> {
     let parsed: DnsName = name
         .parse()
         .map_err(|error| invalid(format!("invalid key name `{name}`: {error}")))?;
@@ -105,7 +122,7 @@ impl App {
     }
 
     /// Builds the requested scope, and checks that the caller may create a key with it.
-    fn build_scope(&self, ctx: &OpContext, request: &CreateKey) -> Result<KeyScope, ApiError> {
+    pub(super) fn build_scope(&self, ctx: &OpContext, request: &CreateKey) -> Result<KeyScope, ApiError> {
         let list_lengths = [request.zones.len(), request.names.len(), request.types.len()];
         if list_lengths.iter().any(|&length| length > MAX_SCOPE_ENTRIES) {
             return Err(invalid(format!(
@@ -191,7 +208,11 @@ impl App {
 
     /// Checks that the caller has access to some DNS zone, and that its credential may create long-lived
     /// credentials. `parent_key` is the TSIG key that the caller authenticated with, if any.
-    fn check_creator(&self, ctx: &OpContext, parent_key: Option<&KnownKey>) -> Result<(), ApiError> {
+    pub(super) fn check_creator(
+        &self,
+        ctx: &OpContext,
+        parent_key: Option<&KnownKey>,
+    ) -> Result<(), ApiError> {
         self.authorizer.check_freshness("dns.key.create")?;
         let projects = self.authorizer.projects_visible_to(ctx.actor());
         let mut resources = projects
@@ -275,13 +296,7 @@ impl App {
         scope: KeyScope,
         parent_key: Option<&KnownKey>,
     ) -> Result<CreatedTsigKey, ApiError> {
-        let sealer = self.sealer.as_ref().ok_or_else(|| {
-            ApiError::new(
-                ErrorKind::FailedPrecondition,
-                "TSIG keys are unavailable: no seal key is configured",
-            )
-            .hint("set `seal_key_file` in the `[flashdns]` table of every FlashDNS server")
-        })?;
+        self.key_sealer()?;
         let name = parse_key_name(&request.name)?;
 
         // Describe the request for the audit log first, so that a refusal is recorded with these details.
@@ -297,15 +312,8 @@ impl App {
             detail,
         );
         self.check_creator(ctx, parent_key)?;
-        let algorithm = Algorithm::from_name(&request.algorithm).ok_or_else(|| {
-            let supported = Algorithm::ALL.map(Algorithm::name).join(", ");
-            invalid(format!(
-                "unsupported algorithm `{}`; use one of {supported}",
-                request.algorithm
-            ))
-        })?;
+        let algorithm = parse_algorithm(&request.algorithm)?;
 
-        let subject = ctx.actor().subject();
         let keyring = self.keys.load();
         // Creating a `listed_only` key again with the same secret and settings succeeds, and only adds its labels.
         if request.listed_only
@@ -319,28 +327,12 @@ impl App {
             }
             return Ok(confirmed);
         }
-        Self::check_key_count(ctx, &keyring, &scope)?;
+        let unstored_count = 0;
+        Self::check_key_count(ctx, &keyring, &scope, unstored_count)?;
 
-        // Store the sealed key and its source in one transaction, so that the key is always revocable.
         let secret = decode_or_generate_secret(algorithm, request.secret.as_deref())?;
-        let owner = keys::KeyOwner {
-            subject,
-            name: ctx.actor().name(),
-        };
-        let value = keys::value(sealer, &name, algorithm, &secret, owner, request.transfer, scope)
-            .ok_or_else(|| ApiError::internal("sealing the key", std::io::Error::other("no randomness")))?;
-        let source = KeySource {
-            key: keys::id(&value),
-            delegation: self.authorizer.delegation_of(ctx.actor()),
-            parent: parent_key.map(|key| key.id.clone()),
-        };
-        let store_key = keys::key(&name);
-        let put_labels = self.put_key_labels(&name, &source.key, &request.labels)?;
-        let txn = Txn::new().when([Compare::absent(&store_key)]).then([
-            Op::put(&store_key, value),
-            put_source(&name, &source)?,
-            put_labels,
-        ]);
+        let sealed = self.seal_key(ctx, &request, &secret, scope, parent_key)?;
+        let txn = Txn::new().when([sealed.is_absent]).then(sealed.writes);
         let response = self.store.txn(txn).await.map_err(store_error)?;
         if !response.succeeded {
             return Err(ApiError::new(
@@ -352,15 +344,62 @@ impl App {
         self.wait_until_served(response.revision).await;
         Ok(CreatedTsigKey {
             name: name.to_string(),
-            algorithm: algorithm.name().to_owned(),
+            algorithm: sealed.key.algorithm.name().to_owned(),
             secret: STANDARD.encode(secret),
             transfer: request.transfer,
         })
     }
 
+    fn key_sealer(&self) -> Result<&Sealer, ApiError> {
+        self.sealer.as_deref().ok_or_else(|| {
+            ApiError::new(
+                ErrorKind::FailedPrecondition,
+                "TSIG keys are unavailable: no seal key is configured",
+            )
+            .hint("set `seal_key_file` in the `[flashdns]` table of every FlashDNS server")
+        })
+    }
+
+    /// Seals a new key of the caller, and prepares its writes.
+    pub(super) fn seal_key(
+        &self,
+        ctx: &OpContext,
+        request: &CreateKey,
+        secret: &[u8],
+        scope: KeyScope,
+        parent_key: Option<&KnownKey>,
+    ) -> Result<SealedKey, ApiError> {
+        let sealer = self.key_sealer()?;
+        let name = parse_key_name(&request.name)?;
+        let algorithm = parse_algorithm(&request.algorithm)?;
+        let owner = keys::KeyOwner {
+            subject: ctx.actor().subject(),
+            name: ctx.actor().name(),
+        };
+        let value = keys::value(sealer, &name, algorithm, secret, owner, request.transfer, scope)
+            .ok_or_else(|| ApiError::internal("sealing the key", std::io::Error::other("no randomness")))?;
+        let key = keys::parse(Some(sealer), &name, &value)
+            .map_err(|error| ApiError::internal("sealing the key", error))?;
+        let source = KeySource {
+            key: key.id.clone(),
+            delegation: self.authorizer.delegation_of(ctx.actor()),
+            parent: parent_key.map(|key| key.id.clone()),
+        };
+        let store_key = keys::key(&name);
+        Ok(SealedKey {
+            is_absent: Compare::absent(&store_key),
+            writes: [
+                Op::put(&store_key, value),
+                put_source(&name, &source)?,
+                self.put_key_labels(&name, &key.id, &request.labels)?,
+            ],
+            key,
+        })
+    }
+
     /// Answers a request to create a `listed_only` key that exists already. The request succeeds only if the
     /// existing key is the one that it would create.
-    fn confirm_existing_key(
+    pub(super) fn confirm_existing_key(
         &self,
         ctx: &OpContext,
         name: &DnsName,
@@ -390,8 +429,14 @@ impl App {
     }
 
     /// Checks that the caller may own one more key with this scope. A key counts against either
-    /// [`MAX_LISTED_ONLY_KEYS_PER_ADMIN`] or [`MAX_KEYS_PER_OWNER`], never against both.
-    fn check_key_count(ctx: &OpContext, keyring: &keys::Keyring, scope: &KeyScope) -> Result<(), ApiError> {
+    /// [`MAX_LISTED_ONLY_KEYS_PER_ADMIN`] or [`MAX_KEYS_PER_OWNER`], never against both. `unstored_count`
+    /// further keys count as well.
+    pub(super) fn check_key_count(
+        ctx: &OpContext,
+        keyring: &keys::Keyring,
+        scope: &KeyScope,
+        unstored_count: usize,
+    ) -> Result<(), ApiError> {
         let is_admin = Self::may_manage_all_keys(ctx);
         let own_keys = keyring.values().filter(|key| key.owner == *ctx.actor().subject());
         let is_listed_only = |scope: &KeyScope| *scope == KeyScope::only_zones_listing_key();
@@ -404,7 +449,7 @@ impl App {
             let other_keys = own_keys.filter(|key| !is_listed_only(&key.scope));
             (other_keys.count(), MAX_KEYS_PER_OWNER)
         };
-        if count >= limit {
+        if count + unstored_count >= limit {
             return Err(ApiError::new(
                 ErrorKind::ResourceExhausted,
                 format!("you have reached the limit of {limit} TSIG keys"),
@@ -505,7 +550,10 @@ fn put_source(name: &DnsName, source: &KeySource) -> Result<Op, ApiError> {
 }
 
 /// Decodes the supplied base64 secret, or generates a new one.
-fn decode_or_generate_secret(algorithm: Algorithm, supplied: Option<&str>) -> Result<Vec<u8>, ApiError> {
+pub(super) fn decode_or_generate_secret(
+    algorithm: Algorithm,
+    supplied: Option<&str>,
+) -> Result<Vec<u8>, ApiError> {
     let Some(supplied) = supplied else {
         let mut secret = vec![0; algorithm.length()];
         rand::fill(&mut secret)

@@ -65,9 +65,8 @@ pub(super) async fn import(env: &Env, args: ImportArgs, if_missing: MissingZone)
     for (label, notes) in [("skipped", &report.skipped), ("warning", &report.warnings)] {
         for import_note in notes {
             note(format!(
-                "{label}: {}: {}",
-                describe_location(import_note, has_line_numbers),
-                import_note.reason
+                "{label}: {}",
+                describe_note(import_note, has_line_numbers)
             ));
         }
     }
@@ -76,6 +75,14 @@ pub(super) async fn import(env: &Env, args: ImportArgs, if_missing: MissingZone)
         note(format!("{verb} the zone `{}`", args.zone));
     }
     print_report(env, &report)
+}
+
+fn describe_note(note: &ImportNote, has_line_numbers: bool) -> String {
+    let concerns_whole_zone = note.count == 0;
+    if concerns_whole_zone {
+        return note.reason.clone();
+    }
+    format!("{}: {}", describe_location(note, has_line_numbers), note.reason)
 }
 
 /// Describes which input a note refers to: line numbers for a zone file, or only a record count for a zone
