@@ -4,6 +4,7 @@
 mod batches;
 mod builtin;
 mod catalogs;
+mod dname;
 mod dry_run;
 mod flood;
 mod hosting;

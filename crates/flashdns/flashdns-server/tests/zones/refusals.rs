@@ -49,6 +49,15 @@ async fn call_powerdns(fixture: &ZoneFixture, key: &str, request: &str, body: &V
     }
 }
 
+impl ZoneFixture {
+    /// Like [`Self::call`], for a request to the PowerDNS API with a key from [`Self::create_key`].
+    pub(super) async fn call_powerdns(&self, key: &str, request: &str, body: Value, status: u16) -> Value {
+        let response = call_powerdns(self, key, request, &body).await;
+        assert_eq!(response.status, status, "{request}: {}", response.body);
+        serde_json::from_str(&response.body).unwrap_or_default()
+    }
+}
+
 async fn powerdns_status(fixture: &ZoneFixture, key: &str, request: &str, body: &Value) -> u16 {
     call_powerdns(fixture, key, request, body).await.status
 }
