@@ -125,6 +125,7 @@ checks! {
     ZONE_UNSERVED "dns-zone-unserved" Warning;
     ZONE_STALE "dns-zone-stale" Warning;
     NOTIFY_REJECTED "dns-notify-rejected" Warning;
+    SECONDARY_BEHIND "dns-secondary-behind" Warning;
     DS_PENDING "dns-ds-pending" Warning;
     XDP_UNAVAILABLE "dns-xdp-unavailable" Warning;
     DIRECTORY_UNREACHABLE "directory-unreachable" Warning;

@@ -438,6 +438,8 @@ pub struct DnsFacts {
     pub stale: Vec<ZoneProblem>,
     /// One entry for each secondary that rejects a zone's NOTIFY.
     pub rejected_notifies: Vec<ZoneProblem>,
+    /// One entry for each notified secondary that does not follow a zone.
+    pub lagging_secondaries: Vec<ZoneProblem>,
     /// The zones with a KSK whose DS record is not yet in the parent zone. `detail` holds the key tag.
     pub awaiting_ds: Vec<ZoneProblem>,
     /// The interfaces that are configured for AF_XDP.

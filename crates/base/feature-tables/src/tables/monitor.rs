@@ -68,6 +68,13 @@ pub(super) const TABLE: &[Feature] = &[
         ],
     },
     Feature {
+        id: "secondary-finding",
+        level: FeatureLevel::PREVIOUS,
+        summary: "the finding `dns-secondary-behind`",
+        note: "FlashDNS sends SOA queries to the secondaries that it notifies.",
+        stored: &["monitor-core::DnsFacts.lagging_secondaries"],
+    },
+    Feature {
         id: "hypervisor-finding",
         level: FeatureLevel::PREVIOUS,
         summary: "the finding `hypervisor-unavailable`",

@@ -2,8 +2,8 @@
 //! notification targets.
 
 use crate::checks::{
-    DIRECTORY_UNREACHABLE, DS_PENDING, NOTIFICATION_FAILED, NOTIFY_REJECTED, XDP_UNAVAILABLE, ZONE_STALE,
-    ZONE_UNSERVED,
+    DIRECTORY_UNREACHABLE, DS_PENDING, NOTIFICATION_FAILED, NOTIFY_REJECTED, SECONDARY_BEHIND,
+    XDP_UNAVAILABLE, ZONE_STALE, ZONE_UNSERVED,
 };
 use crate::facts::{ClusterFacts, DnsFacts, ZoneProblem};
 use crate::finding::Finding;
@@ -75,6 +75,19 @@ fn check_zones(node: &str, dns: &DnsFacts, findings: &mut Vec<Finding>) {
         let cause = format!("a secondary rejects NOTIFY for {zone}, so it sees changes late: {detail}");
         let fix = "allow this node's address or the zone's key on the secondary; the zone's next change clears this finding";
         findings.push(NOTIFY_REJECTED.finding(node, cause, fix).in_project(project));
+    }
+    for ZoneProblem {
+        zone,
+        project,
+        detail,
+    } in limit_per_project(&dns.lagging_secondaries)
+    {
+        let cause = format!("a secondary does not follow the changes of {zone}: {detail}");
+        let fix = format!(
+            "read the secondary's log; `hearth dns zone show {zone}` has our serial, who may transfer the zone, and warnings \
+             about records that secondaries reject"
+        );
+        findings.push(SECONDARY_BEHIND.finding(node, cause, fix).in_project(project));
     }
     for ZoneProblem {
         zone,

@@ -322,6 +322,9 @@ const FAULTS: &[(&str, &str, Injection)] = &[
             ..Default::default()
         })
     }),
+    ("dns-secondary-behind@b", "example.org", |cluster| {
+        cluster.dns(B).lagging_secondaries.push(zone())
+    }),
     ("dns-ds-pending@", "example.org", |cluster| {
         cluster.each_node(|node| node.dns.get_or_insert_default().awaiting_ds.push(zone()))
     }),
