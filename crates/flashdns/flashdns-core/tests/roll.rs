@@ -480,3 +480,22 @@ fn valid_key_set_has_a_ksk_and_exactly_one_data_signer() {
         assert!(!keys.is_valid(), "{keys:?}");
     }
 }
+
+#[test]
+fn an_algorithm_rollover_to_a_combined_key_ends_with_that_key_alone() {
+    let timing = Timing::default();
+    let mut keys = Keys::initial_combined(FIRST_KSK, 0);
+    keys.roll_algorithm(THIRD_KEY, THIRD_KEY, 0).unwrap();
+    for day in 0..60 {
+        let now_s = day * DAY_S;
+        while let Some(step) = keys.next(now_s, &timing) {
+            keys.apply(step, None, now_s);
+        }
+        if keys.keys.iter().any(|key| key.phase == Phase::Ready) {
+            keys.ds_seen(THIRD_KEY, now_s, &timing).unwrap();
+        }
+        assert!(keys.is_valid(), "{keys:?}");
+        assert!(keys.keys.iter().all(|key| keys.is_data_signer(key)), "{keys:?}");
+    }
+    assert_eq!(keys, Keys::initial_combined(THIRD_KEY, keys.keys[0].since_s));
+}

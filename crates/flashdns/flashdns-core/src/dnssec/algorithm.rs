@@ -36,7 +36,7 @@ pub enum Stage {
 pub struct Rollover {
     /// Tag of the new KSK.
     pub ksk: u16,
-    /// Tag of the new ZSK.
+    /// Tag of the new ZSK. It equals `ksk` for a combined signing key.
     pub zsk: u16,
     /// Tag of the old key that signs the data.
     pub old_signer: u16,
@@ -64,7 +64,8 @@ impl Keys {
         }
     }
 
-    /// Starts an algorithm rollover to the new keys with the tags `ksk` and `zsk`.
+    /// Starts an algorithm rollover to the new keys with the tags `ksk` and `zsk`. Equal tags stand for one
+    /// combined signing key.
     ///
     /// # Errors
     /// As for [`Self::may_roll_algorithm`].
@@ -74,7 +75,9 @@ impl Keys {
         // The new keys start in `Phase::Published`, but `is_published` keeps them out of the DNSKEY set until
         // the stage `NewKeys`.
         self.apply(Step::Make(Role::Ksk), Some(ksk), now_s);
-        self.apply(Step::Make(Role::Zsk), Some(zsk), now_s);
+        if zsk != ksk {
+            self.apply(Step::Make(Role::Zsk), Some(zsk), now_s);
+        }
         self.algorithm = Some(Rollover {
             ksk,
             zsk,

@@ -183,6 +183,22 @@ impl Keys {
         }
     }
 
+    /// Creates the initial state of a zone with one combined signing key. Such a key signs the data only while
+    /// it is active, so it does not wait for its DS.
+    #[must_use]
+    pub fn initial_combined(tag: u16, now_s: u64) -> Self {
+        let key = Key {
+            tag,
+            role: Role::Ksk,
+            phase: Phase::Active,
+            since_s: now_s,
+        };
+        Self {
+            keys: vec![key],
+            ..Self::default()
+        }
+    }
+
     fn find_key(&self, role: Role, phase: Phase) -> Option<&Key> {
         self.keys
             .iter()
@@ -421,6 +437,43 @@ impl Keys {
             }
         }
         Ok(())
+    }
+
+    /// Removes a key at once, whatever resolvers have cached. The key's successor becomes active in its place,
+    /// and without a ZSK the KSK signs the data. Returns `None` if no KSK is left to sign the zone.
+    ///
+    /// # Errors
+    /// [`RollError::Algorithm`] during an algorithm rollover, whose keys depend on each other.
+    pub fn without_key(mut self, tag: u16, now_s: u64) -> Result<Option<Self>, RollError> {
+        if self.algorithm.is_some() {
+            return Err(RollError::Algorithm);
+        }
+        let Some(index) = self.keys.iter().position(|key| key.tag == tag) else {
+            return Ok(Some(self));
+        };
+        let removed = self.keys.remove(index);
+        let is_usable_ksk = |key: &Key| key.role == Role::Ksk && key.phase != Phase::Retired;
+        if !self.keys.iter().any(is_usable_ksk) {
+            return Ok(None);
+        }
+        if removed.phase == Phase::Active {
+            self.activate_successor(removed.role, now_s);
+        }
+        if self.data_signer().is_none() {
+            self.activate_successor(Role::Ksk, now_s);
+        }
+        Ok(Some(self))
+    }
+
+    /// Activates the key that waits for `role`, unless another key is active in that role.
+    fn activate_successor(&mut self, role: Role, now_s: u64) {
+        if self.find_key(role, Phase::Active).is_some() {
+            return;
+        }
+        let is_waiting = |key: &&mut Key| key.role == role && key.phase != Phase::Retired;
+        if let Some(successor) = self.keys.iter_mut().find(is_waiting) {
+            successor.enter_phase(Phase::Active, now_s);
+        }
     }
 
     /// Starts unsigning the zone. The CDS record then requests removal of the DS, and the zone stays signed

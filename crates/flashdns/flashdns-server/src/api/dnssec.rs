@@ -22,7 +22,7 @@ use flashdns_core::{
         self as signing,
         algorithm::Stage,
         keys, nsec3,
-        roll::{Key, Phase, Role, RollError, Step},
+        roll::{Key, Keys, Phase, Role, RollError, Step},
     },
     limits::MAX_NAME,
     text,
@@ -60,6 +60,33 @@ enum ChainSetting {
     Set {
         serves_chain: bool,
     },
+}
+
+/// The keys to generate for a newly signed zone, or for a new algorithm.
+#[derive(Clone, Copy, Default)]
+pub(super) struct NewKeys {
+    pub(super) algorithm: Algorithm,
+    /// Whether one combined signing key takes the place of a KSK and a ZSK.
+    pub(super) is_combined: bool,
+}
+
+impl NewKeys {
+    /// Adds the keys to `key_set`. Returns the tags of the KSK and the ZSK, which are equal for a combined key.
+    /// Call this on a blocking thread, because an RSA key takes up to a second to generate.
+    fn generate(self, key_set: &mut KeySet, zone: &DnsName, sealer: &Sealer) -> Result<(u16, u16), ApiError> {
+        let mut add = |role| {
+            key_set
+                .generate_key_with(zone, role, self.algorithm.number(), sealer)
+                .map_err(key_set_error)
+        };
+        let ksk_tag = add(Role::Ksk)?;
+        let zsk_tag = if self.is_combined {
+            ksk_tag
+        } else {
+            add(Role::Zsk)?
+        };
+        Ok((ksk_tag, zsk_tag))
+    }
 }
 
 pub(super) fn import_error(error: ImportError) -> ApiError {
@@ -391,9 +418,31 @@ impl App {
     }
 
     pub(super) async fn sign_zone(&self, ctx: &OpContext, zone: &str) -> Result<DnssecStatus, ApiError> {
+        self.sign_zone_with(ctx, zone, NewKeys::default()).await
+    }
+
+    pub(super) async fn sign_zone_with(
+        &self,
+        ctx: &OpContext,
+        zone: &str,
+        new_keys: NewKeys,
+    ) -> Result<DnssecStatus, ApiError> {
         let zone = self.open_signable_zone(ctx, SIGN, zone)?;
-        let mut key_set =
-            KeySet::new(zone.name(), self.sealer()?, self.clock.now_s()).map_err(key_set_error)?;
+        let app = self.clone();
+        let name = zone.name().clone();
+        let create_key_set = move || {
+            let now_s = app.clock.now_s();
+            let mut key_set = KeySet::empty(now_s);
+            let (ksk_tag, zsk_tag) = new_keys.generate(&mut key_set, &name, app.sealer()?)?;
+            let rollover_state = if new_keys.is_combined {
+                Keys::initial_combined(ksk_tag, now_s)
+            } else {
+                Keys::initial(ksk_tag, zsk_tag, now_s)
+            };
+            key_set.set_keys(&rollover_state);
+            Ok::<_, ApiError>(key_set)
+        };
+        let mut key_set = self.run_blocking(create_key_set).await??;
         // A built-in zone cannot serve its chain, and compact denial needs the fewest signatures.
         if zone.primary().is_some() {
             key_set.set_denial(&signing::Denial::Nsec);
@@ -475,7 +524,6 @@ impl App {
         let zone = self.open_signable_zone(ctx, SIGN, zone)?;
         let current = self.load_key_set(&zone).await?;
         let number = algorithm.number();
-        let now_s = self.clock.now_s();
         if current.algorithm() == number {
             return self.status_view(&zone, &current);
         }
@@ -493,34 +541,43 @@ impl App {
                 .edit_existing_key_set(ctx, &zone, "algorithm rollover cancelled", &cancel)
                 .await;
         }
-        self.start_algorithm_rollover(ctx, &zone, &current, number, now_s)
+        let new_keys = NewKeys {
+            algorithm,
+            is_combined: false,
+        };
+        self.start_algorithm_rollover(ctx, &zone, &current, new_keys)
             .await
     }
 
-    /// Generates a KSK and a ZSK of the algorithm `number` on a copy of the key set `before`, and then stores
-    /// that copy.
+    /// Starts a rollover to an algorithm of which the zone has no key.
+    pub(super) async fn roll_algorithm(
+        &self,
+        ctx: &OpContext,
+        zone: &str,
+        new_keys: NewKeys,
+    ) -> Result<DnssecStatus, ApiError> {
+        let zone = self.open_signable_zone(ctx, SIGN, zone)?;
+        let current = self.load_key_set(&zone).await?;
+        self.start_algorithm_rollover(ctx, &zone, &current, new_keys)
+            .await
+    }
+
+    /// Generates the new keys on a copy of the key set `before`, and then stores that copy.
     async fn start_algorithm_rollover(
         &self,
         ctx: &OpContext,
         zone: &ZoneRef,
         before: &KeySet,
-        number: u8,
-        now_s: u64,
+        new_keys: NewKeys,
     ) -> Result<DnssecStatus, ApiError> {
         before.keys().may_roll_algorithm().map_err(rollover_error)?;
         let app = self.clone();
         let name = zone.name().clone();
+        let now_s = self.clock.now_s();
         let mut after = before.clone();
-        // This runs on a blocking thread, because an RSA key takes up to a second to generate.
         let add_new_keys = move || {
             let mut rollover_state = after.keys();
-            let mut add = |role| {
-                after
-                    .generate_key_with(&name, role, number, app.sealer()?)
-                    .map_err(key_set_error)
-            };
-            let ksk_tag = add(Role::Ksk)?;
-            let zsk_tag = add(Role::Zsk)?;
+            let (ksk_tag, zsk_tag) = new_keys.generate(&mut after, &name, app.sealer()?)?;
             rollover_state
                 .roll_algorithm(ksk_tag, zsk_tag, now_s)
                 .map_err(rollover_error)?;
@@ -600,6 +657,27 @@ impl App {
             Ok(())
         })
         .await
+    }
+
+    /// Deletes one key at once. Deleting the last KSK unsigns the zone.
+    pub(super) async fn delete_signing_key(
+        &self,
+        ctx: &OpContext,
+        zone: &str,
+        tag: u16,
+    ) -> Result<(), ApiError> {
+        let zone = self.open_signable_zone(ctx, SIGN, zone)?;
+        let now_s = self.clock.now_s();
+        let delete = |current| {
+            let mut key_set = require_signed(zone.name(), current)?;
+            let Some(remaining) = key_set.keys().without_key(tag, now_s).map_err(rollover_error)? else {
+                return Ok(None);
+            };
+            key_set.set_keys(&remaining);
+            Ok(Some(key_set))
+        };
+        self.replace_key_set(ctx, &zone, "key deleted", &delete).await?;
+        Ok(())
     }
 
     /// Records that the parent zone has the DS of the key `tag`, or no DS if `tag` is `None`.

@@ -14,6 +14,7 @@ mod labels;
 mod migration;
 mod notify_keys;
 mod permissions;
+mod powerdns_keys;
 mod quota;
 mod refusals;
 mod rollover;

@@ -335,7 +335,7 @@ async fn check_zone_management(fixture: &ZoneFixture, keys: &LimitedKeys) {
         ),
         ("GET zones/a.example./cryptokeys/1", Value::Null, 404),
         ("PUT zones/a.example./cryptokeys/1", json!({}), 404),
-        ("DELETE zones/a.example./cryptokeys/1", Value::Null, 404),
+        ("DELETE zones/a.example./cryptokeys/1", Value::Null, 204),
         (
             "POST zones",
             json!({"name": "new.example.", "kind": "Native"}),

@@ -281,15 +281,6 @@ impl StoredKey {
 }
 
 impl StoredZone {
-    /// Creates the key set of a newly signed zone, with a new KSK and ZSK.
-    pub fn new(zone: &DnsName, sealer: &Sealer, now_s: u64) -> Result<Self, DnssecError> {
-        let mut stored = Self::empty(now_s);
-        let ksk = stored.generate_key(zone, Role::Ksk, sealer)?;
-        let zsk = stored.generate_key(zone, Role::Zsk, sealer)?;
-        stored.set_keys(&Keys::initial(ksk, zsk, now_s));
-        Ok(stored)
-    }
-
     /// Returns the algorithm of the zone's keys. During an algorithm rollover, this is the new algorithm.
     pub fn algorithm(&self) -> u8 {
         self.keys

@@ -1,9 +1,9 @@
 //! The PowerDNS API for DNSSEC keys. Unlike PowerDNS, FlashDNS activates and retires keys itself. It
-//! therefore accepts only requests that sign or unsign a zone, import a key, or start a rollover.
+//! therefore accepts only requests that generate, import or delete a key.
 
 use axum::{Json, body::Body, http::StatusCode};
 use flashdns_client::{
-    dnssec::{Denial, DenialMode, DnssecStatus, ImportKeys, ImportedKey},
+    dnssec::{Algorithm, Denial, DenialMode, DnssecStatus, ImportKeys, ImportedKey},
     types::{KeyPhase, KeyRole, SigningKey},
 };
 use flashdns_core::{Rtype, dnssec::keys, text};
@@ -14,7 +14,7 @@ use super::{
     extract::{PdnsCall, PdnsResult, TargetZone, json, unprocessable},
     wire::{PowerDnsCryptokey, PowerDnsCryptokeyRequest, PowerDnsZoneRequest, ZonePath},
 };
-use crate::api::app::invalid;
+use crate::api::{app::invalid, dnssec::NewKeys};
 
 const GET_PERMISSION: &str = "dns.zone.get";
 const SIGN_PERMISSION: &str = "dns.zone.sign";
@@ -24,6 +24,8 @@ const ZSK_FLAGS: u16 = 256;
 const KSK_FLAGS: u16 = 257;
 /// In a DNSKEY, the public key follows the flags, the protocol and the algorithm.
 const PUBLIC_KEY_OFFSET: usize = 4;
+/// The size of generated RSA keys.
+const RSA_BITS: u32 = 2048;
 
 /// Returns the zone's DNSSEC status, or `None` if FlashDNS has no keys for this zone.
 async fn dnssec_status(call: &PdnsCall, target: &TargetZone) -> Result<Option<DnssecStatus>, ApiError> {
@@ -79,8 +81,8 @@ pub(super) fn parse_nsec3param(
 }
 
 /// Signs a zone with NSEC, so that it answers NXDOMAIN as PowerDNS does.
-async fn sign(call: &PdnsCall, zone_id: &str) -> Result<DnssecStatus, ApiError> {
-    let status = call.app.sign_zone(&call.ctx, zone_id).await?;
+async fn sign(call: &PdnsCall, zone_id: &str, new_keys: NewKeys) -> Result<DnssecStatus, ApiError> {
+    let status = call.app.sign_zone_with(&call.ctx, zone_id, new_keys).await?;
     if status.denial.mode == DenialMode::Nsec {
         return Ok(status);
     }
@@ -108,7 +110,7 @@ pub(super) async fn apply(
     let current = match before {
         Some(_) if request.dnssec == Some(false) => return unsign_at_once(call, zone_id).await,
         Some(status) => status.denial,
-        None if request.dnssec == Some(true) => sign(call, zone_id).await?.denial,
+        None if request.dnssec == Some(true) => sign(call, zone_id, NewKeys::default()).await?.denial,
         None => return Ok(()),
     };
 
@@ -194,12 +196,60 @@ fn take_key(call: &PdnsCall, keys: &mut Vec<PowerDnsCryptokey>) -> Result<PowerD
     Ok(keys.remove(index))
 }
 
-/// Returns whether a request's `algorithm`, a mnemonic or a number, is empty or selects ECDSAP256SHA256.
-fn is_default_algorithm(algorithm: &Value) -> bool {
-    let name = algorithm
-        .as_str()
-        .map_or_else(|| algorithm.to_string(), str::to_ascii_lowercase);
-    ["", "13", "ecdsa256", "ecdsap256sha256"].contains(&name.as_str())
+/// Parses the request's `algorithm`, a mnemonic or a number. Returns `None` if the field is absent or empty.
+fn parse_algorithm(request: &PowerDnsCryptokeyRequest) -> Result<Option<Algorithm>, ApiError> {
+    let name = match &request.algorithm {
+        None => return Ok(None),
+        Some(Value::String(name)) => name.to_ascii_lowercase(),
+        Some(other) => other.to_string(),
+    };
+    let algorithm = match name.as_str() {
+        "" => return Ok(None),
+        "8" | "rsasha256" => Algorithm::RsaSha256,
+        "10" | "rsasha512" => Algorithm::RsaSha512,
+        "13" | "ecdsa256" | "ecdsap256sha256" => Algorithm::EcdsaP256Sha256,
+        "14" | "ecdsa384" | "ecdsap384sha384" => Algorithm::EcdsaP384Sha384,
+        "15" | "ed25519" => Algorithm::Ed25519,
+        _ => {
+            return Err(
+                invalid(format!("cannot generate a key of the algorithm `{name}`"))
+                    .hint("use ecdsa256, ecdsa384, ed25519, rsasha256 or rsasha512"),
+            );
+        }
+    };
+    let is_rsa = matches!(algorithm, Algorithm::RsaSha256 | Algorithm::RsaSha512);
+    // PowerDNS reads a size of 0 as the default.
+    if is_rsa && request.bits.is_some_and(|bits| bits != 0 && bits != RSA_BITS) {
+        return Err(invalid(format!("generated RSA keys have {RSA_BITS} bits"))
+            .hint("import a key of another size with `privatekey`"));
+    }
+    Ok(Some(algorithm))
+}
+
+/// Generates the requested key by signing the zone, or by starting a rollover of a key or of the algorithm.
+async fn generate(
+    call: &PdnsCall,
+    zone_id: &str,
+    request: &PowerDnsCryptokeyRequest,
+    role: KeyRole,
+    existing_keys: &[PowerDnsCryptokey],
+) -> Result<DnssecStatus, ApiError> {
+    let algorithm = parse_algorithm(request)?;
+    let new_keys = NewKeys {
+        algorithm: algorithm.unwrap_or_default(),
+        is_combined: request.keytype.as_deref() == Some("csk"),
+    };
+    if existing_keys.is_empty() {
+        return sign(call, zone_id, new_keys).await;
+    }
+    let has_algorithm = |key: &PowerDnsCryptokey| {
+        let rdata = text::parse_rdata(Rtype::DNSKEY, &key.dnskey).unwrap_or_default();
+        keys::algorithm(&rdata) == new_keys.algorithm.number()
+    };
+    if algorithm.is_none() || existing_keys.iter().any(has_algorithm) {
+        return call.app.roll_key(&call.ctx, zone_id, role).await;
+    }
+    call.app.roll_algorithm(&call.ctx, zone_id, new_keys).await
 }
 
 const MANAGED_KEYS_MESSAGE: &str =
@@ -219,7 +269,8 @@ pub(super) async fn list(call: PdnsCall) -> PdnsResult<Json<Vec<PowerDnsCryptoke
 
 /// Import or generate DNSSEC key
 ///
-/// Generating a key signs an unsigned zone with a KSK and a ZSK, and starts a rollover in a signed one.
+/// Generating a key signs an unsigned zone: with one key for `csk`, and otherwise with a KSK and a ZSK. In a signed zone it starts
+/// a rollover of the key or of the algorithm.
 #[utoipa::path(
     post, path = "/api/v1/servers/{server}/zones/{zone}/cryptokeys", operation_id = "powerdns_create_cryptokey", tag = "powerdns",
     params(ZonePath), request_body = PowerDnsCryptokeyRequest,
@@ -242,27 +293,21 @@ pub(super) async fn create(call: PdnsCall, body: Body) -> PdnsResult<(StatusCode
 
     // Import the supplied private key. Without one, generate a key by signing the zone or starting a
     // rollover.
-    let wants_default_algorithm = request.algorithm.as_ref().is_none_or(is_default_algorithm);
     let existing_keys = all_keys(&call, &target).await?;
     let private_key = request
         .privatekey
-        .or(request.content)
+        .clone()
+        .or_else(|| request.content.clone())
         .filter(|key| !key.is_empty());
     let status = match private_key {
         Some(key) => {
             app.import_keys(ctx, zone_id, ImportKeys::new(vec![ImportedKey::new(key, role)]))
                 .await?
         }
-        None if !wants_default_algorithm => {
-            return unprocessable(
-                "generated keys are ECDSAP256SHA256; import a key of another algorithm with `privatekey`",
-            );
-        }
-        None if existing_keys.is_empty() => sign(&call, zone_id).await?,
-        None => app.roll_key(ctx, zone_id, role).await?,
+        None => generate(&call, zone_id, &request, role, &existing_keys).await?,
     };
 
-    // Signing a zone creates two keys. Respond with the one that has the requested role.
+    // Signing a zone may create two keys. Respond with the one that has the requested role.
     let is_new = |key: &PowerDnsCryptokey| existing_keys.iter().all(|old| old.id != key.id);
     let has_role = |key: &PowerDnsCryptokey| match role {
         KeyRole::Zsk => key.flags == ZSK_FLAGS,
@@ -310,21 +355,25 @@ pub(super) async fn update(call: PdnsCall, body: Body) -> PdnsResult<StatusCode>
 
 /// Delete DNSSEC key
 ///
-/// Deleting the only KSK stops signing at once. Other keys end with their rollovers.
+/// The key is removed at once, and its successor or the KSK takes over. Deleting the last KSK deletes all keys. In an unsigned
+/// zone the request has no effect.
 #[utoipa::path(
     delete, path = "/api/v1/servers/{server}/zones/{zone}/cryptokeys/{id}", operation_id = "powerdns_delete_cryptokey",
     tag = "powerdns", params(ZonePath, ("id" = u16, Path, description = "The key tag.")),
-    responses((status = 204, description = "The zone is unsigned"))
+    responses((status = 204, description = "The key is deleted"))
 )]
 pub(super) async fn delete(call: PdnsCall) -> PdnsResult<StatusCode> {
     let target = call.zone_to_manage(SIGN_PERMISSION)?;
     let mut keys = all_keys(&call, &target).await?;
-    // A key can be deleted only by unsigning the zone, which is right only if no other KSK or CSK remains.
-    take_key(&call, &mut keys)?;
-    let leaves_a_ksk = keys.iter().any(|other| other.keytype != "zsk");
-    if leaves_a_ksk {
-        return unprocessable(MANAGED_KEYS_MESSAGE);
+    // PowerDNS-Admin disables DNSSEC by deleting each listed key, and stops at a 404. The last KSK has taken
+    // the remaining keys with it.
+    let is_key_id = call.parameter("id").parse::<u16>().is_ok();
+    if keys.is_empty() && is_key_id && !target.details.signed && !target.is_secondary() {
+        return Ok(StatusCode::NO_CONTENT);
     }
-    unsign_at_once(&call, &target.details.id).await?;
+    let key = take_key(&call, &mut keys)?;
+    call.app
+        .delete_signing_key(&call.ctx, &target.details.id, key.id)
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -264,8 +264,12 @@ pub(super) struct PowerDnsCryptokeyRequest {
     pub(super) privatekey: Option<String>,
     /// The older name of `privatekey`.
     pub(super) content: Option<String>,
-    /// A mnemonic or number. Generated keys are ECDSAP256SHA256.
+    /// A mnemonic or number. Default: that of the zone's keys, or ECDSAP256SHA256.
     pub(super) algorithm: Option<Value>,
+    /// The size of a generated RSA key, which must be 2048.
+    #[serde(default, deserialize_with = "deserialize_lenient_u32")]
+    #[schema(format = Int64, maximum = 4294967295_u32)]
+    pub(super) bits: Option<u32>,
 }
 
 /// A TSIG key.
