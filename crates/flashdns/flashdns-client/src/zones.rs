@@ -17,6 +17,13 @@ use crate::{
     types::{SecondaryZoneStatus, ZoneKind},
 };
 
+/// Maximum number of entries in `allow_query` and in `match_clients`.
+pub const MAX_MATCH_LIST_ENTRIES: usize = 256;
+/// Maximum number of views of one zone name.
+pub const MAX_VIEWS: usize = 16;
+/// The `view_priority` of a view that is created without one.
+pub const DEFAULT_VIEW_PRIORITY: u32 = 100;
+
 /// Who gets answers from a primary zone.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
@@ -49,7 +56,7 @@ pub enum CatalogScope {
 pub struct ZoneDetails {
     /// Fully qualified name, with the trailing dot.
     pub name: String,
-    /// The zone's identifier in request paths: its name, or `NAME@PROJECT` for a private zone.
+    /// The zone's identifier in request paths: its name, `NAME@PROJECT` for a private zone, or `NAME@PROJECT:VIEW` in a view.
     #[serde(default)]
     pub id: String,
     /// The kind of zone. A project's primary zone has the kind `project` and the field `primary`.
@@ -114,6 +121,19 @@ pub struct PrimaryDetails {
     pub visibility: Visibility,
     /// Whether clients that use FlashDNS as their resolver, other than guests, get answers from a public zone.
     pub approved: bool,
+    /// The clients that may query the zone, as an address match list. Default: any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allow_query: Vec<String>,
+    /// The view that this version of the zone is in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub view: Option<String>,
+    /// The clients of the view, as an address match list.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub match_clients: Vec<String>,
+    /// The view's place among the zone's views. The lowest is tried first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(format = Int64)]
+    pub view_priority: Option<u32>,
     /// The `listed_only` TSIG keys that may update the zone.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub update_keys: Vec<String>,
@@ -152,6 +172,9 @@ pub struct PrimaryDetails {
 pub struct SecondaryDetails {
     /// Whether it is a catalog zone whose members are transferred too.
     pub catalog: bool,
+    /// The clients that may query the zone, as an address match list. Default: any.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allow_query: Vec<String>,
     /// The catalog zone that lists it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub member_of: Option<String>,
@@ -180,6 +203,21 @@ pub struct ZoneUpdate {
     /// Also answer clients that use FlashDNS as their resolver, other than guests. Requires `dns.zone.approve` at the root.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub approved: Option<bool>,
+    /// The clients that may query the zone, such as `!192.0.2.7`, `192.0.2.0/24`, `any` or `none`. The first match decides, and others are refused. An empty list allows any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 256)]
+    pub allow_query: Option<Vec<String>>,
+    /// Make a new primary zone the version of its name that the clients in `match_clients` get. It cannot be changed later.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub view: Option<String>,
+    /// The clients of the view, in the form of `allow_query`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 256)]
+    pub match_clients: Option<Vec<String>>,
+    /// The view's place among the zone's views: the lowest is tried first, and among equals the oldest. Default: 100.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(format = Int64, maximum = 4294967295_u32)]
+    pub view_priority: Option<u32>,
     /// Networks that may transfer the zone without a key, such as `192.0.2.0/24`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(max_items = 64)]
@@ -251,7 +289,7 @@ pub struct CreateZone {
     /// Host names for the NS records of a primary zone. Default: the cluster's name server.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub nameservers: Vec<String>,
-    /// Options of the zone. A secondary zone accepts the transfer and NOTIFY options.
+    /// Options of the zone. A secondary zone accepts `allow_query` and the transfer and NOTIFY options.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(nullable = false)]
     pub options: Option<ZoneUpdate>,

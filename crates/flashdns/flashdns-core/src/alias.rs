@@ -147,7 +147,14 @@ impl<'a> Responder<'_, 'a> {
     ///
     /// A target in the ALIAS's own zone is looked up there. Any other target is looked up only in approved
     /// zones. Otherwise any tenant could capture the target by creating a zone of that name.
-    fn switch_to_target_tree(&mut self, target: &[u8], alias_tree: &'a Snapshot, guest: Option<&'a Guest>) {
+    ///
+    /// Fails if the client may not query the target's zone, because an ALIAS must not reveal its records.
+    fn switch_to_target_tree(
+        &mut self,
+        target: &[u8],
+        alias_tree: &'a Snapshot,
+        guest: Option<&'a Guest>,
+    ) -> Result<(), AnswerError> {
         let is_ds_query = false;
         let visible_zone = self.main.own_tree_zone_for(target, is_ds_query, self.viewer);
         let is_in_own_zone = visible_zone.is_some_and(|zone| std::ptr::eq(&zone.tree, alias_tree));
@@ -162,6 +169,9 @@ impl<'a> Responder<'_, 'a> {
         };
 
         if let Some(zone) = primary_zone {
+            if !self.viewer.may_query(zone) {
+                return Err(AnswerError::Prohibited);
+            }
             // A primary zone is visible as a whole, so its names are not filtered for a guest.
             self.snapshot = &zone.tree;
             self.guest = None;
@@ -169,6 +179,7 @@ impl<'a> Responder<'_, 'a> {
             self.snapshot = self.main;
             self.guest = guest;
         }
+        Ok(())
     }
 
     /// Follows an ALIAS chain and returns the target's addresses as `guest` sees them, or `None` if it has
@@ -186,7 +197,7 @@ impl<'a> Responder<'_, 'a> {
             let Some(target) = redirect.rdatas().next() else {
                 break;
             };
-            self.switch_to_target_tree(target, alias_tree, guest);
+            self.switch_to_target_tree(target, alias_tree, guest)?;
             let step = self.lookup(target);
             let node = match &step {
                 // The target is in a zone of this server, and not below a zone cut.

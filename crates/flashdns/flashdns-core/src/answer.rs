@@ -7,18 +7,21 @@
 //! cluster's built-in zones, and every other zone has a tree of its own (see `primary`). Each tree is a
 //! `Snapshot`. Names are in wire form, so a suffix of a name is given by the byte offset at which it starts.
 
-use std::cell::OnceCell;
+use std::{cell::OnceCell, net::IpAddr};
 
 use crate::{
+    address_set::UNKNOWN_CLIENT,
     alias::ExternalTarget,
     cookie::Cookies,
     dnssec::{Denial, denial, denial::negative_ttl, presigned, stable_hash},
+    extended_error::ExtendedError,
     guest::Guest,
     limits::{
         MAX_ADDITIONAL_LOOKUPS, MAX_CNAME_CHAIN, MAX_NAME, MAX_SIGNED_ADDITIONAL, MAX_TCP_REPLY,
         MAX_UDP_REPLY, PLAIN_UDP_REPLY,
     },
-    message::{self, Edns, Flags, Question, Section, Writer, rcode},
+    message::{self, CLASS_CH, CLASS_IN, Edns, Flags, Question, Section, Writer, rcode},
+    name::DnsName,
     node::{Node, Set},
     primary::Viewer,
     render::RenderedZone,
@@ -61,6 +64,8 @@ pub struct Answer {
     pub denies_name: bool,
     /// The response must not be sent. The query has to be answered again with [`QueryContext::may_sign`].
     pub lacks_signatures: bool,
+    /// Why the query was refused or has failed.
+    pub error: Option<ExtendedError>,
     /// The bytes of the query that hold the name of the answering zone.
     zone_name: (u16, u16),
 }
@@ -78,6 +83,7 @@ impl Answer {
             has_valid_cookie: false,
             denies_name: false,
             lacks_signatures: false,
+            error: None,
             zone_name: (0, 0),
         }
     }
@@ -105,6 +111,10 @@ pub struct QueryContext<'c> {
     pub may_sign: bool,
     /// The guest that sent the query. Other clients (`None`) see everything except names in private networks.
     pub guest: Option<&'c Guest>,
+    /// The address that a zone's view and `allow_query` are matched against. For a guest, it is the VM's own.
+    pub client_address: IpAddr,
+    /// The answer to NSID and `id.server`, of at most 255 bytes. With `None`, the server does not identify itself.
+    pub server_id: Option<&'c [u8]>,
     /// The client may use this server as its resolver. Its queries with RD set then see only those primary
     /// zones that an operator has approved, so that a tenant's zone cannot shadow a name on the Internet.
     pub may_recurse: bool,
@@ -123,6 +133,8 @@ pub fn answer(snapshot: &Snapshot, query: &[u8], transport: Transport, out: &mut
         cookies: None,
         now_s: 0,
         guest: None,
+        client_address: UNKNOWN_CLIENT,
+        server_id: None,
         may_sign: true,
         may_recurse: false,
         external_target: ExternalTarget::Unavailable,
@@ -185,7 +197,7 @@ pub fn answer_with_context(
     // Choose the tree that answers this client.
     let synthesized_names = SynthesizedNames::default();
     let is_recursive = context.may_recurse && flags.has(Flags::RD);
-    let viewer = Viewer::new(context.guest, is_recursive);
+    let viewer = Viewer::new(context.guest, context.client_address, is_recursive);
     let is_ds_query = question.rtype == Rtype::DS;
     let primary = snapshot.own_tree_zone_for(question.name, is_ds_query, viewer);
     let tree = primary.map_or(snapshot, |zone| &zone.tree);
@@ -217,7 +229,9 @@ pub fn answer_with_context(
         guest: if primary.is_some() { None } else { context.guest },
         external_target: context.external_target,
     };
-    let rcode = responder.respond(edns);
+    responder.writer.offer_nsid(context.server_id);
+    let may_query = primary.is_none_or(|zone| viewer.may_query(zone));
+    let rcode = responder.respond(edns, may_query, context.server_id);
     // The question's name follows the header, and is not compressed.
     let query_offset = |name_offset| u16::try_from(HEADER_BYTES + name_offset).unwrap_or(0);
     let answer = Answer {
@@ -225,6 +239,7 @@ pub fn answer_with_context(
         has_valid_cookie,
         denies_name: responder.denies_name,
         lacks_signatures: responder.lacks_signatures,
+        error: responder.writer.error(),
         zone_name: (
             query_offset(responder.apex_offset),
             query_offset(question.name.len()),
@@ -232,6 +247,16 @@ pub fn answer_with_context(
     };
     responder.writer.finish(rcode);
     answer
+}
+
+/// Returns the name in a query for an SOA record, and `None` for any other message.
+#[must_use]
+pub fn soa_query_name(query: &[u8]) -> Option<DnsName> {
+    let (question, _) = message::question(query)?;
+    if question.rtype != Rtype::SOA {
+        return None;
+    }
+    DnsName::from_wire(question.name).ok()
 }
 
 /// Writes an empty response with the TC flag, which makes the client retry over TCP.
@@ -263,6 +288,8 @@ pub(crate) enum AnswerError {
     Unsignable,
     /// An external ALIAS target is not resolved. The response is an empty SERVFAIL.
     UnresolvedAlias,
+    /// The client may not query the zone of an ALIAS target. The response is an empty REFUSED.
+    Prohibited,
 }
 
 /// The state of one response while it is being built.
@@ -325,39 +352,80 @@ impl<'a> ChainStep<'a> {
 
 impl<'a> Responder<'_, 'a> {
     /// Writes the records of the response and returns the response code.
-    fn respond(&mut self, edns: Option<Edns<'_>>) -> u16 {
-        const CLASS_IN: u16 = 1;
+    fn respond(&mut self, edns: Option<Edns<'_>>, may_query: bool, server_id: Option<&[u8]>) -> u16 {
         if edns.is_some_and(|edns| edns.version != 0) {
             return rcode::BADVERS;
         }
         match self.question.rtype {
             // Transfers are refused here, because the client has not been authorized as a secondary.
-            Rtype::AXFR | Rtype::IXFR => return rcode::REFUSED,
+            Rtype::AXFR | Rtype::IXFR => return self.fail(rcode::REFUSED, ExtendedError::Prohibited),
             Rtype::ANY => {}
             // RFC 9824, 3.5: NXNAME is valid only in type bitmaps.
             Rtype::NXNAME => return rcode::FORMERR,
-            rtype if rtype.is_meta() => return rcode::NOTIMP,
+            rtype if rtype.is_meta() => return self.fail(rcode::NOTIMP, ExtendedError::NotSupported),
             _ => {}
         }
         if self.question.class != CLASS_IN {
-            return rcode::REFUSED;
+            return self.respond_in_other_class(server_id);
+        }
+        if !may_query {
+            return self.fail(rcode::REFUSED, ExtendedError::Prohibited);
         }
 
         // Write the records. After a failure, keep what fits or take everything back.
         let start = self.writer.mark();
         let compact_ok = edns.is_some_and(|edns| edns.compact_ok);
         let (rcode, result) = self.follow_chain(compact_ok);
-        match result.and_then(|()| self.prove_expansions()) {
-            Ok(()) => rcode,
+        let (rcode, error) = match result.and_then(|()| self.prove_expansions()) {
+            Ok(()) => return rcode,
             Err(AnswerError::Truncated) => {
                 self.writer.truncate();
-                rcode
+                return rcode;
             }
-            Err(AnswerError::Unsignable | AnswerError::UnresolvedAlias) => {
-                self.writer.rollback(start);
-                self.writer.clear_flag(Flags::AA);
-                rcode::SERVFAIL
-            }
+            Err(AnswerError::Unsignable) => (rcode::SERVFAIL, ExtendedError::UnusableKeys),
+            Err(AnswerError::UnresolvedAlias) => (rcode::SERVFAIL, ExtendedError::UnresolvedAlias),
+            Err(AnswerError::Prohibited) => (rcode::REFUSED, ExtendedError::Prohibited),
+        };
+        self.writer.rollback(start);
+        self.writer.clear_flag(Flags::AA);
+        self.fail(rcode, error)
+    }
+
+    /// Adds the reason to the response, and returns `rcode`.
+    fn fail(&mut self, rcode: u16, error: ExtendedError) -> u16 {
+        self.writer.set_error(error);
+        rcode
+    }
+
+    /// Outside class IN, only the server's identifier is served (RFC 4892, 2).
+    #[cold]
+    fn respond_in_other_class(&mut self, server_id: Option<&[u8]>) -> u16 {
+        const ID_NAMES: [&[u8]; 2] = [b"\x02id\x06server\0", b"\x08hostname\x04bind\0"];
+        let question = self.question;
+        let asks_for_id = question.class == CLASS_CH
+            && matches!(question.rtype, Rtype::TXT | Rtype::ANY)
+            && ID_NAMES
+                .iter()
+                .any(|name| name.eq_ignore_ascii_case(question.name));
+        let Some(id) = server_id.filter(|_| asks_for_id) else {
+            return self.fail(rcode::REFUSED, ExtendedError::NotSupported);
+        };
+        self.writer.set_flag(Flags::AA);
+        if self.writer.put_chaos_text(question.name, id).is_err() {
+            self.writer.truncate();
+        }
+        rcode::NOERROR
+    }
+
+    /// Explains why the current tree has no zone for the query name.
+    fn missing_zone_error(&self) -> ExtendedError {
+        if !std::ptr::eq(self.snapshot, self.main) {
+            // The tree was chosen by its apex, and only a secondary zone's tree can lack that.
+            ExtendedError::ZoneExpired
+        } else if self.main.names() == 0 {
+            ExtendedError::NotReady
+        } else {
+            ExtendedError::NotAuthoritative
         }
     }
 
@@ -374,7 +442,7 @@ impl<'a> Responder<'_, 'a> {
             let is_query_name = depth == 0;
             let Some(step) = self.lookup(name) else {
                 if is_query_name {
-                    return (rcode::REFUSED, Ok(()));
+                    return (self.fail(rcode::REFUSED, self.missing_zone_error()), Ok(()));
                 }
                 // A CNAME has led out of this server's zones.
                 break;

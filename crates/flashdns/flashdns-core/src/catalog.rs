@@ -74,7 +74,7 @@ impl ZoneSettings {
 }
 
 /// The network ID of hosts that are visible to all clients.
-const SHARED_NETWORK: u16 = 0;
+pub(crate) const SHARED_NETWORK: u16 = 0;
 
 /// The addresses of a running VM in one network.
 #[derive(Clone, Debug, PartialEq, Eq)]

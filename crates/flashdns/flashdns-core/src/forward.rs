@@ -14,6 +14,7 @@ use crate::{
     answer::{Outcome, Transport, response_size_limit},
     cookie::Cookies,
     dnssec::denial::negative_ttl,
+    extended_error::ExtendedError,
     journal::Rr,
     limits::{MAX_CACHE_TTL_S, MAX_NEGATIVE_CACHE_TTL_S, MAX_UDP_REPLY},
     message::{self, Flags, Section, Writer, rcode},
@@ -168,6 +169,8 @@ pub fn may_end_in_unresolved_cname(reply: &[u8]) -> bool {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct UpstreamResponse {
     rcode: u16,
+    /// The reason for `rcode`, if this server has produced it. An upstream's reason is not passed on.
+    error: Option<ExtendedError>,
     is_authentic: bool,
     records: Vec<(Section, Rr)>,
     /// How long the response may be cached, in seconds.
@@ -180,10 +183,17 @@ impl UpstreamResponse {
     pub fn failure() -> Self {
         Self {
             rcode: rcode::SERVFAIL,
+            error: Some(ExtendedError::UpstreamUnreachable),
             is_authentic: false,
             records: Vec::new(),
             lifetime_s: FAILURE_TTL_S,
         }
+    }
+
+    /// Attaches the reason for a response of the local zones.
+    #[must_use]
+    pub fn with_error(self, error: Option<ExtendedError>) -> Self {
+        Self { error, ..self }
     }
 
     /// Parses `reply` and checks that it matches the query and its `id`.
@@ -231,6 +241,7 @@ impl UpstreamResponse {
 
         let mut response = Self {
             rcode: flags.rcode(),
+            error: None,
             is_authentic: flags.has(AUTHENTIC_DATA),
             records,
             lifetime_s: 0,
@@ -321,6 +332,7 @@ impl UpstreamResponse {
         });
         self.records.extend(aged);
         self.rcode = rest.rcode;
+        self.error = rest.error;
         self
     }
 
@@ -359,6 +371,7 @@ impl UpstreamResponse {
         age_s: u32,
         transport: Transport,
         cookies: Option<Cookies<'_>>,
+        server_id: Option<&[u8]>,
         out: &mut Vec<u8>,
     ) -> Outcome {
         let (Some((id, flags)), Ok((question, edns))) = (message::header(query), message::body(query)) else {
@@ -378,6 +391,10 @@ impl UpstreamResponse {
             edns,
         )
         .with_cookie(response_cookie);
+        writer.offer_nsid(server_id);
+        if let Some(error) = self.error {
+            writer.set_error(error);
+        }
         writer.set_flag(RECURSION_AVAILABLE);
         // RFC 6840, 5.8: set AD only if the query had the AD or DO bit.
         if self.is_authentic && (flags.has(AUTHENTIC_DATA) || edns.is_some_and(|edns| edns.dnssec_ok)) {

@@ -5,8 +5,8 @@
 //! of running VMs. It updates only the names that changed.
 //!
 //! The crate knows nothing about sockets, Chainfire, projects, permissions, clocks or private keys. It knows
-//! the client only as far as that decides which names are visible (see [`Guest`]). It does not resolve names
-//! outside its own zones, and it does not decide who may transfer or update a zone.
+//! the client only as far as that decides which names are visible (see [`Guest`] and [`primary`]). It does not
+//! resolve names outside its own zones, and it does not decide who may transfer or update a zone.
 //!
 //! The entry points are [`answer()`], [`Catalog`] and [`Snapshot`], and these modules:
 //! - [`text`], [`zonefile`]: the presentation format and zone files
@@ -30,11 +30,13 @@
 //!   client.
 //! - Names in the tree are lower case. Names in a response keep the case of the question.
 
+pub mod address_set;
 pub mod alias;
 pub mod answer;
 pub mod catalog;
 pub mod cookie;
 pub mod dnssec;
+mod extended_error;
 pub mod forward;
 pub mod guest;
 pub mod incoming;
@@ -73,6 +75,7 @@ pub use answer::{
     Answer, Outcome, QueryContext, Transport, ZoneKey, answer, answer_with_context, write_truncated,
 };
 pub use catalog::{Catalog, Host, ZoneSettings};
+pub use extended_error::ExtendedError;
 pub use guest::Guest;
 pub use name::DnsName;
 pub use packed::{NameRows, ZoneRows};

@@ -2,6 +2,7 @@
 
 use crate::{
     cookie::{CLIENT_COOKIE_LEN, CookieOption, SERVER_COOKIE_LEN},
+    extended_error::ExtendedError,
     limits::{MAX_COMPRESSION_NAMES, MAX_QUERY_RECORDS, MAX_UDP_REPLY},
     name,
     node::Set,
@@ -13,10 +14,13 @@ pub(crate) const HEADER_LEN: usize = 12;
 const OPT_LENGTH: usize = 11;
 /// Length of the code and length fields that start an EDNS option.
 const OPTION_HEADER_LEN: usize = 4;
+const NSID_OPTION_CODE: u16 = 3;
 const COOKIE_OPTION_CODE: u16 = 10;
+const EXTENDED_ERROR_OPTION_CODE: u16 = 15;
 /// Length of a cookie option with a client and a server cookie.
 const COOKIE_OPTION_LEN: usize = OPTION_HEADER_LEN + CLIENT_COOKIE_LEN + SERVER_COOKIE_LEN;
-const CLASS_IN: u16 = 1;
+pub(crate) const CLASS_IN: u16 = 1;
+pub(crate) const CLASS_CH: u16 = 3;
 
 // Positions in the header (RFC 1035, 4.1.1).
 const FLAGS_OFFSET: usize = 2;
@@ -104,6 +108,8 @@ pub(crate) struct Edns<'q> {
     /// The CO bit: the client accepts NXDOMAIN with a compact denial (RFC 9824, 5.1).
     pub(crate) compact_ok: bool,
     pub(crate) cookie: Option<CookieOption<'q>>,
+    /// The client asks for the server's identifier (RFC 5001).
+    pub(crate) wants_nsid: bool,
 }
 
 /// The question of a query, borrowed from the message.
@@ -198,33 +204,48 @@ fn additional_record(query: &[u8], offset: usize) -> Option<(Option<Edns<'_>>, u
     let udp_size = u16_at(query, fields_offset + 2)?;
     let ttl_field = query.get(fields_offset + 4..fields_offset + RDATA_LENGTH_OFFSET)?;
     let &[_extended_rcode, version, flags, _] = ttl_field.first_chunk()?;
-    let edns = Edns {
+    let mut edns = Edns {
         udp_size,
         version,
         dnssec_ok: flags & DNSSEC_OK != 0,
         compact_ok: flags & COMPACT_OK != 0,
-        cookie: find_cookie(rdata).ok()?,
+        cookie: None,
+        wants_nsid: false,
     };
+    read_options(rdata, &mut edns).ok()?;
     Some((Some(edns), end))
 }
 
 /// Error: the options of an OPT record, or its cookie, cannot be parsed.
 struct MalformedOption;
 
-/// Returns the first cookie option, if any. All other options are skipped.
-fn find_cookie(mut options: &[u8]) -> Result<Option<CookieOption<'_>>, MalformedOption> {
-    let mut first_cookie = None;
+/// Reads the first cookie option and the NSID option into `edns`. All other options are skipped.
+fn read_options<'q>(mut options: &'q [u8], edns: &mut Edns<'q>) -> Result<(), MalformedOption> {
     while !options.is_empty() {
         let code = u16_at(options, 0).ok_or(MalformedOption)?;
         let data_len = u16_at(options, 2).ok_or(MalformedOption)?;
         let end = OPTION_HEADER_LEN + usize::from(data_len);
         let data = options.get(OPTION_HEADER_LEN..end).ok_or(MalformedOption)?;
-        if code == COOKIE_OPTION_CODE && first_cookie.is_none() {
-            first_cookie = Some(CookieOption::read(data).ok_or(MalformedOption)?);
+        if code == COOKIE_OPTION_CODE && edns.cookie.is_none() {
+            edns.cookie = Some(CookieOption::read(data).ok_or(MalformedOption)?);
         }
+        edns.wants_nsid |= code == NSID_OPTION_CODE;
         options = options.get(end..).ok_or(MalformedOption)?;
     }
-    Ok(first_cookie)
+    Ok(())
+}
+
+/// Finds the EDNS parameters of a request that may have records in any section, such as an IXFR query or an
+/// update.
+fn find_edns(request: &[u8]) -> Option<Edns<'_>> {
+    let (_, mut offset) = question(request)?;
+    loop {
+        let (edns, next) = additional_record(request, offset)?;
+        if edns.is_some() {
+            return edns;
+        }
+        offset = next;
+    }
 }
 
 /// Returns the offset after a name. A compression pointer ends the name and is not followed.
@@ -278,6 +299,9 @@ pub(crate) struct Writer<'o, 'a> {
     edns: Option<Edns<'a>>,
     /// The server's cookie, when the client sent one.
     cookie: Option<[u8; 16]>,
+    /// The server's identifier, when the client asked for it.
+    nsid: Option<&'a [u8]>,
+    error: Option<ExtendedError>,
     /// The names written so far with their offsets, as targets for compression pointers.
     names: [(u16, &'a [u8]); MAX_COMPRESSION_NAMES],
     /// Number of used entries in `names`.
@@ -304,6 +328,8 @@ impl<'o, 'a> Writer<'o, 'a> {
             limit,
             edns,
             cookie: None,
+            nsid: None,
+            error: None,
             names: [(0, &[]); MAX_COMPRESSION_NAMES],
             name_count: 0,
         };
@@ -322,6 +348,42 @@ impl<'o, 'a> Writer<'o, 'a> {
         }
         self.cookie = cookie;
         self
+    }
+
+    /// Adds the server's identifier to the reply and reserves space for it, if the client has asked for it
+    /// and it fits. Call it before the first record.
+    pub(crate) fn offer_nsid(&mut self, server_id: Option<&'a [u8]>) {
+        if self.edns.is_some_and(|edns| edns.wants_nsid)
+            && let Some(id) = server_id
+            && self.has_room_for_option(id.len())
+        {
+            self.limit -= OPTION_HEADER_LEN + id.len();
+            self.nsid = Some(id);
+        }
+    }
+
+    fn has_room_for_option(&self, data_len: usize) -> bool {
+        self.out.len() + OPTION_HEADER_LEN + data_len <= self.limit
+    }
+
+    /// Explains the response code. The explanation is sent only to an EDNS client, and only if it fits.
+    pub(crate) fn set_error(&mut self, error: ExtendedError) {
+        self.error = Some(error);
+    }
+
+    pub(crate) fn error(&self) -> Option<ExtendedError> {
+        self.error
+    }
+
+    /// Answers with one TXT record of class CH and TTL 0. `text` has at most 255 bytes.
+    pub(crate) fn put_chaos_text(&mut self, owner: &'a [u8], text: &[u8]) -> Result<(), MessageFull> {
+        let text_len = u8::try_from(text.len()).map_err(|_| MessageFull)?;
+        let rdata = [&[text_len], text].concat();
+        self.put_opaque(Section::Answer, owner, Rtype::TXT, 0, &rdata)?;
+        // The class follows the two bytes of the type.
+        let class_offset = self.out.len() - rdata.len() - RECORD_FIELDS_LEN + 2;
+        self.patch(class_offset, |_| CLASS_CH);
+        Ok(())
     }
 
     /// Whether the reply has no records yet.
@@ -572,31 +634,52 @@ impl<'o, 'a> Writer<'o, 'a> {
         }
     }
 
-    /// Appends the OPT record, for which `new` and `with_cookie` have reserved space.
+    /// Appends the OPT record, for which `new`, `with_cookie` and `offer_nsid` have reserved space.
     fn put_opt(&mut self, edns: Edns<'_>, rcode: u16) {
         let [.., size_high, size_low] = MAX_UDP_REPLY.to_be_bytes();
         let [_, extended_rcode] = (rcode >> 4).to_be_bytes();
         let flags = if edns.dnssec_ok { DNSSEC_OK } else { 0 };
         let cookies = self.cookie.zip(edns.cookie);
-        let rdata_len = if cookies.is_some() {
-            COOKIE_OPTION_LEN as u8
-        } else {
-            0
-        };
+        let error = self
+            .error
+            .filter(|error| self.has_room_for_option(size_of::<u16>() + error.extra_text().len()));
 
         self.out.push(0); // The owner, which is the root
         self.out.extend([0, 41]); // TYPE
         self.out.extend([size_high, size_low]); // UDP payload size
         self.out.extend([extended_rcode, 0, flags, 0]); // The version is 0
-        self.out.extend([0, rdata_len]);
+        let length_offset = self.out.len();
+        self.out.extend([0, 0]);
         if let Some((server_cookie, client_option)) = cookies {
-            let data_len = (CLIENT_COOKIE_LEN + SERVER_COOKIE_LEN) as u16;
-            self.out.extend(COOKIE_OPTION_CODE.to_be_bytes());
-            self.out.extend(data_len.to_be_bytes());
-            self.out.extend_from_slice(client_option.client);
-            self.out.extend_from_slice(&server_cookie);
+            self.put_option(
+                length_offset,
+                COOKIE_OPTION_CODE,
+                [client_option.client, &server_cookie],
+            );
+        }
+        if let Some(id) = self.nsid {
+            self.put_option(length_offset, NSID_OPTION_CODE, [id]);
+        }
+        if let Some(error) = error {
+            let info_code = error.info_code().to_be_bytes();
+            let data = [&info_code, error.extra_text().as_bytes()];
+            self.put_option(length_offset, EXTENDED_ERROR_OPTION_CODE, data);
         }
         self.add_to_count(Section::Additional.count_offset(), 1);
+    }
+
+    /// Appends an option to the OPT record whose RDATA length is at `length_offset`.
+    fn put_option<const N: usize>(&mut self, length_offset: usize, code: u16, data: [&[u8]; N]) {
+        // The option fits into the reply, and so its length fits into 16 bits.
+        let data_len = data.iter().map(|part| part.len()).sum::<usize>() as u16;
+        self.out.extend(code.to_be_bytes());
+        self.out.extend(data_len.to_be_bytes());
+        for part in data {
+            self.out.extend_from_slice(part);
+        }
+        self.patch(length_offset, |length| {
+            length + OPTION_HEADER_LEN as u16 + data_len
+        });
     }
 }
 
@@ -613,7 +696,8 @@ pub(crate) fn starts_label(name: &[u8], offset: usize) -> bool {
     start == offset
 }
 
-/// Writes a reply with a response code and no records. It echoes the question if that can be parsed.
+/// Writes a reply with a response code and no records. It echoes the question if that can be parsed. A
+/// refusal tells an EDNS client that its request is prohibited.
 pub(crate) fn write_empty_reply(query: &[u8], rcode: u16, out: &mut Vec<u8>) {
     out.clear();
     let Some((id, flags)) = header(query) else { return };
@@ -621,7 +705,13 @@ pub(crate) fn write_empty_reply(query: &[u8], rcode: u16, out: &mut Vec<u8>) {
         Some((question, _)) if u16_at(query, QUESTION_COUNT_OFFSET) == Some(1) => Some(question),
         _ => None,
     };
-    Writer::new(out, crate::limits::PLAIN_UDP_REPLY, id, flags, question, None).finish(rcode);
+    let is_refusal = rcode == rcode::REFUSED && question.is_some();
+    let edns = if is_refusal { find_edns(query) } else { None };
+    let mut writer = Writer::new(out, crate::limits::PLAIN_UDP_REPLY, id, flags, question, edns);
+    if is_refusal {
+        writer.set_error(ExtendedError::Prohibited);
+    }
+    writer.finish(rcode);
 }
 
 /// Writes an empty reply with the TC flag, which makes the client retry over TCP.

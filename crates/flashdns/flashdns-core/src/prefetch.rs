@@ -6,6 +6,7 @@
 use std::hint::black_box;
 
 use crate::{
+    address_set::UNKNOWN_CLIENT,
     limits::{MAX_NAME, PREFETCH_BATCH_SIZE},
     message,
     primary::Viewer,
@@ -32,7 +33,7 @@ impl Snapshot {
         // as their resolver. A wrong guess only wastes a prefetch.
         let guest = None;
         let is_recursive = false;
-        let viewer = Viewer::new(guest, is_recursive);
+        let viewer = Viewer::new(guest, UNKNOWN_CLIENT, is_recursive);
 
         // Find the hash table (shard) and the hash (tag) of each query's name.
         let mut locations = [None; PREFETCH_BATCH_SIZE];

@@ -4,11 +4,16 @@
 //! the same name can exist for different tenants. The cluster's built-in zones share the main tree, which is
 //! the `Snapshot` that holds this index.
 //!
+//! A client that does not *see* a zone, because of its audience or view, is answered as if the zone did not
+//! exist. A client that sees a zone but may not *query* it is refused.
+//!
 //! A guest is a tenant's VM that sends a query.
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 use crate::{
+    address_set::{AddressSet, UNKNOWN_CLIENT},
+    catalog::SHARED_NETWORK,
     guest::Guest,
     limits::MAX_NAME,
     name::{DnsName, parent},
@@ -30,13 +35,17 @@ pub enum Audience {
 }
 
 /// A primary or secondary zone, with the tree of its records.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct OwnTreeZone {
     pub apex: DnsName,
     /// The tenant that owns the zone, identified by the name that its guests have in [`Guest::zone`]. No
     /// tenant owns a secondary zone, which has the root name here.
     pub owner: DnsName,
     pub audience: Audience,
+    /// If the zone is a version in a view: the clients of its audience that see it.
+    pub view: Option<AddressSet>,
+    /// If queries are restricted: the clients that may query the zone.
+    pub allow_query: Option<AddressSet>,
     pub tree: Snapshot,
 }
 
@@ -73,10 +82,11 @@ pub(crate) struct Viewer<'a> {
     pub(crate) guest: Option<&'a Guest>,
     /// The narrowest audience that includes the client, regardless of who owns the zone.
     pub(crate) audience: Audience,
+    address: IpAddr,
 }
 
 impl<'a> Viewer<'a> {
-    pub(crate) fn new(guest: Option<&'a Guest>, is_recursive: bool) -> Self {
+    pub(crate) fn new(guest: Option<&'a Guest>, address: IpAddr, is_recursive: bool) -> Self {
         let audience = if guest.is_some() {
             Audience::Everyone
         } else if is_recursive {
@@ -84,12 +94,39 @@ impl<'a> Viewer<'a> {
         } else {
             Audience::Direct
         };
-        Self { guest, audience }
+        Self {
+            guest,
+            audience,
+            address,
+        }
     }
 
     fn can_see(self, zone: &OwnTreeZone) -> bool {
-        let is_in_audience = zone.audience >= self.audience;
-        is_in_audience || self.guest.is_some_and(|guest| guest.zone == zone.owner)
+        let is_in_audience =
+            zone.audience >= self.audience || self.guest.is_some_and(|guest| guest.zone == zone.owner);
+        is_in_audience
+            && zone
+                .view
+                .as_ref()
+                .is_none_or(|clients| self.is_among(clients, zone))
+    }
+
+    pub(crate) fn may_query(self, zone: &OwnTreeZone) -> bool {
+        zone.allow_query
+            .as_ref()
+            .is_none_or(|clients| self.is_among(clients, zone))
+    }
+
+    /// A tenant chooses the addresses of its private networks freely, so they count only in its own zones.
+    fn is_among(self, clients: &AddressSet, zone: &OwnTreeZone) -> bool {
+        let is_self_assigned = self
+            .guest
+            .is_some_and(|guest| guest.network != SHARED_NETWORK && guest.zone != zone.owner);
+        clients.contains(if is_self_assigned {
+            UNKNOWN_CLIENT
+        } else {
+            self.address
+        })
     }
 }
 
@@ -138,11 +175,15 @@ impl Snapshot {
 
     /// Whether a client that uses this server as its resolver gets `name` from a zone with its own tree.
     #[must_use]
-    pub fn resolves_in_own_tree_zone(&self, name: &DnsName, guest: Option<&Guest>) -> bool {
+    pub fn resolves_in_own_tree_zone(&self, name: &DnsName, guest: Option<&Guest>, address: IpAddr) -> bool {
         let is_ds_query = false;
         let is_recursive = true;
-        self.own_tree_zone_for(name.wire(), is_ds_query, Viewer::new(guest, is_recursive))
-            .is_some()
+        self.own_tree_zone_for(
+            name.wire(),
+            is_ds_query,
+            Viewer::new(guest, address, is_recursive),
+        )
+        .is_some()
     }
 
     /// Returns the zone whose own tree answers for a name, or `None` if the main tree does.

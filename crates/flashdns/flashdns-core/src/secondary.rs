@@ -82,6 +82,8 @@ impl SecondaryTree {
             apex: apex.clone(),
             owner: no_tenant,
             audience: Audience::Everyone,
+            view: None,
+            allow_query: None,
             tree,
         };
         Self {

@@ -595,6 +595,8 @@ fn query_alias(
     let context = QueryContext {
         may_sign: true,
         may_recurse: false,
+        client_address: [192, 0, 2, 1].into(),
+        server_id: None,
         transport: Transport::Udp,
         reserved_bytes: 0,
         cookies: None,

@@ -220,6 +220,8 @@ fn check_answer(snapshot: &Snapshot, packet: &[u8]) -> u64 {
         let context = QueryContext {
             may_sign: true,
             may_recurse: false,
+            client_address: [192, 0, 2, 1].into(),
+            server_id: Some(b"ns1"),
             transport,
             reserved_bytes: 0,
             cookies: Some(Cookies {
@@ -389,7 +391,14 @@ fn check_reply(zone: &DnsName, forwarded_query: &ForwardQuery, snapshot: &Snapsh
     if let Ok(answer) = &answer {
         let mut out = Vec::new();
         let age_s = 5;
-        answer.write(&query("a.o", A, None), age_s, Transport::Udp, None, &mut out);
+        answer.write(
+            &query("a.o", A, None),
+            age_s,
+            Transport::Udp,
+            None,
+            None,
+            &mut out,
+        );
         assert!(out.len() <= 512);
         // Record data from an upstream is passed through even if it is invalid. Only the message framing must
         // be valid.

@@ -1064,7 +1064,7 @@ fn forwarded_answers_age_and_are_rewritten_for_each_client() {
     let snapshot = common::zone(ZONE, ZONE_TEXT);
     let reply_text = |answer: &UpstreamResponse, query: &[u8], age_s| {
         let mut out = Vec::new();
-        answer.write(query, age_s, Transport::Udp, None, &mut out);
+        answer.write(query, age_s, Transport::Udp, None, None, &mut out);
         format_reply(&out)
     };
     let plain = query("C.example", A, None);

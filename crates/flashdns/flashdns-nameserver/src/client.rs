@@ -16,6 +16,21 @@ use crate::network::Network;
 /// tenant's records.
 const UNKNOWN_PROJECT_LABEL: &str = "-";
 
+/// The first five groups of a guest's synthetic address, in the discard-only prefix `100::/64` (RFC 6666).
+const GUEST_PREFIX: [u16; 5] = [0x100, 0, 0, 0, 0];
+
+/// Returns the address that views and `allow_query` are matched against, given a [`Client::address`]: the
+/// address of the VM for a guest, and otherwise the same address.
+pub fn own_address(address: IpAddr) -> IpAddr {
+    match address {
+        IpAddr::V6(v6) if v6.segments().starts_with(&GUEST_PREFIX) => {
+            let [.., a, b, c, d] = v6.octets();
+            IpAddr::from([a, b, c, d])
+        }
+        _ => address,
+    }
+}
+
 /// The protocol over which a query arrived. The discriminants are dnstap's `SocketProtocol` values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Protocol {
@@ -111,10 +126,11 @@ impl Client {
             .child(project)
             .or_else(|_| domain.child(UNKNOWN_PROJECT_LABEL))
             .unwrap_or_else(|_| domain.clone());
+        // The synthetic address ends in the number of the guest's network and the guest's IPv4 address.
+        let [p0, p1, p2, p3, p4] = GUEST_PREFIX;
+        let address = Ipv6Addr::new(p0, p1, p2, p3, p4, origin.network, high, low);
         Self {
-            // A synthetic address in the discard-only prefix `100::/64` (RFC 6666). It ends in the number of
-            // the guest's network and the guest's IPv4 address.
-            address: Ipv6Addr::new(0x100, 0, 0, 0, 0, origin.network, high, low).into(),
+            address: address.into(),
             guest: Some(Guest {
                 zone,
                 network: origin.network,
@@ -230,6 +246,7 @@ mod tests {
         assert_eq!(guest.zone.to_string().as_str(), "shop.h.i.");
         assert_eq!(guest.network, 7);
         assert_eq!(client.address.to_string().as_str(), "100::7:a14:5");
+        assert_eq!(own_address(client.address), IpAddr::from([10, 20, 0, 5]));
         assert_eq!(question, &b"question"[..]);
 
         // The same header from another host is not interpreted.

@@ -21,6 +21,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::network::{Network, NetworkTextError, covers};
 
+/// With an identifier of this size, every response still has room for its question.
+const MAX_SERVER_ID_BYTES: usize = 128;
+const HOSTNAME_FILE: &str = "/proc/sys/kernel/hostname";
+
 /// The configuration file of a FlashDNS process.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -86,6 +90,10 @@ pub struct FlashDnsConfig {
     /// Whether responses vary the order of a name's A and AAAA records.
     #[serde(default = "enabled")]
     pub rotate_addresses: bool,
+    /// The text that identifies this server in responses to NSID (RFC 5001), `id.server` and `hostname.bind`. `hostname` stands
+    /// for the host's name. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server_id: Option<String>,
     /// File with 32 random bytes that encrypts TSIG and DNSSEC secrets, the same on every server. Without it no keys can be
     /// created.
     #[serde(default)]
@@ -267,6 +275,10 @@ pub enum SettingsError {
     InterfaceName(String),
     #[error("`tls_key` is set without `tls_certificate`")]
     KeyWithoutCertificate,
+    #[error("`server_id` must be 1 to {MAX_SERVER_ID_BYTES} bytes of text without control characters")]
+    ServerId,
+    #[error("cannot read the host's name for `server_id`; set it to a text instead")]
+    Hostname(#[source] std::io::Error),
     /// `domain` is not a valid name, or is the root.
     #[error("`domain` `{domain}` is not a domain name")]
     Domain {
@@ -356,6 +368,22 @@ impl FlashDnsConfig {
         if is_resolver_only { cores.min(2) } else { cores }
     }
 
+    /// Returns `server_id`, with the host's name in place of `hostname`.
+    pub fn effective_server_id(&self) -> Result<Option<String>, SettingsError> {
+        let id = match self.server_id.as_deref() {
+            None => return Ok(None),
+            Some("hostname") => {
+                let line = std::fs::read_to_string(HOSTNAME_FILE).map_err(SettingsError::Hostname)?;
+                line.trim_end().to_owned()
+            }
+            Some(id) => id.to_owned(),
+        };
+        if !(1..=MAX_SERVER_ID_BYTES).contains(&id.len()) || id.contains(char::is_control) {
+            return Err(SettingsError::ServerId);
+        }
+        Ok(Some(id))
+    }
+
     /// Returns `nameserver_addresses`, or its default.
     fn effective_nameserver_addresses(&self) -> Vec<IpAddr> {
         let mut servers = self.nameserver_addresses.clone();
@@ -398,6 +426,7 @@ impl FlashDnsConfig {
     /// Validates the configuration and returns the built-in zones that it defines.
     pub fn zones(&self) -> Result<Zones, SettingsError> {
         self.check_listeners()?;
+        self.effective_server_id()?;
 
         let bad_domain = |source| SettingsError::Domain {
             domain: self.domain.clone(),

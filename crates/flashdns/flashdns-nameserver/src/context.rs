@@ -42,6 +42,8 @@ pub struct ServerContext {
     pub local_addresses: LocalAddresses,
     /// Whether responses vary the order of address records.
     pub rotates_addresses: bool,
+    /// The answer to NSID and `id.server`.
+    pub server_id: Option<String>,
     /// TSIG keys.
     pub keys: Arc<ArcSwap<Keyring>>,
     /// Decides what a TSIG key is authorized to do. Set once the API has started.

@@ -31,6 +31,7 @@ use std::{
 use arc_swap::ArcSwap;
 use flashdns_core::{
     Addresses, DnsName, ExternalTarget, Guest, Outcome, QueryContext, Rtype, Snapshot, Transport,
+    address_set::UNKNOWN_CLIENT,
     answer_with_context,
     forward::{Cache, ForwardQuery, UpstreamResponse, UpstreamResponseError, may_end_in_unresolved_cname},
     limits::MAX_UDP_REPLY,
@@ -44,7 +45,7 @@ use tokio::{
 };
 
 use crate::{
-    client::{Client, ClientLimiter, ClientPermit},
+    client::{Client, ClientLimiter, ClientPermit, own_address},
     config::{FlashDnsConfig, SettingsError},
     listener::datagram::ReplySocket,
     metrics::{ForwardLabels, Metrics},
@@ -168,6 +169,31 @@ pub struct Job {
     pub(crate) permit: ClientPermit,
 }
 
+/// The client for which a name is resolved, as far as that decides what the local zones answer.
+#[derive(Clone, Copy)]
+struct Requester<'a> {
+    guest: Option<&'a Guest>,
+    address: IpAddr,
+}
+
+impl<'a> Requester<'a> {
+    fn of(client: &'a Client) -> Self {
+        Self {
+            guest: client.guest.as_ref(),
+            address: own_address(client.address),
+        }
+    }
+
+    /// For a lookup of the server's own. Its result may reach anyone, so it must not come from a zone that
+    /// only certain addresses may query.
+    fn without_address(guest: Option<&'a Guest>) -> Self {
+        Self {
+            guest,
+            address: UNKNOWN_CLIENT,
+        }
+    }
+}
+
 /// A caching forwarder for external names.
 #[derive(Debug)]
 pub struct Forwarder {
@@ -183,6 +209,7 @@ pub struct Forwarder {
     /// This server's listen addresses. They are skipped as upstreams, to prevent forwarding loops.
     own_addresses: Vec<SocketAddr>,
     rotates_addresses: bool,
+    server_id: Option<String>,
     cache: Mutex<Cache>,
     /// Upstream queries in progress, each with the channel on which identical queries wait for the answer.
     in_flight: Mutex<HashMap<ForwardQuery, broadcast::Sender<Arc<UpstreamResponse>>>>,
@@ -224,6 +251,7 @@ impl Forwarder {
         metrics: Metrics,
     ) -> Result<ForwarderAndJobs, SettingsError> {
         let rotates_addresses = config.rotate_addresses;
+        let server_id = config.effective_server_id()?;
         let config = &config.forward;
         let networks = config.networks.iter().map(|text| text.parse());
         let networks = networks.collect::<Result<Vec<Network>, _>>()?;
@@ -256,6 +284,7 @@ impl Forwarder {
             snapshot,
             own_addresses: own_addresses.to_vec(),
             rotates_addresses,
+            server_id,
             cache: Mutex::new(Cache::new(CACHE_BYTES)),
             in_flight: Mutex::default(),
             jobs,
@@ -290,7 +319,8 @@ impl Forwarder {
         }
         let upstream_query = for_guest(ForwardQuery::read(query)?, client.guest.as_ref());
         if rcode == REFUSED {
-            if self.is_in_local_zone(upstream_query.name()) {
+            // A local zone has refused the client, or has no records at present.
+            if self.resolves_locally(upstream_query.name(), Requester::of(client)) {
                 return None;
             }
             return Some(PendingQuery::new(upstream_query));
@@ -327,15 +357,24 @@ impl Forwarder {
         for rtype in [Rtype::A, Rtype::AAAA] {
             let pending = PendingQuery::new(ForwardQuery::new(host.clone(), rtype));
             let guest = None;
-            addresses.extend(self.resolve(pending, guest).await.ip_addresses());
+            addresses.extend(
+                self.resolve(pending, Requester::without_address(guest))
+                    .await
+                    .ip_addresses(),
+            );
         }
         addresses
     }
 
     /// Returns whether `name` is resolved locally for this client rather than upstream. A primary zone is one
     /// that a project has created, and whether it is visible depends on the client.
-    fn resolves_locally(&self, name: &DnsName, guest: Option<&Guest>) -> bool {
-        self.is_in_local_zone(name) || self.snapshot.load().resolves_in_own_tree_zone(name, guest)
+    fn resolves_locally(&self, name: &DnsName, requester: Requester<'_>) -> bool {
+        let Requester { guest, address } = requester;
+        self.is_in_local_zone(name)
+            || self
+                .snapshot
+                .load()
+                .resolves_in_own_tree_zone(name, guest, address)
     }
 
     /// Answers a UDP query from the cache and returns `true`. If the cache has no complete answer, queues the
@@ -394,7 +433,7 @@ impl Forwarder {
         client: &Client,
         out: &mut Vec<u8>,
     ) {
-        let answer = self.resolve(pending, client.guest.as_ref()).await;
+        let answer = self.resolve(pending, Requester::of(client)).await;
         self.write_reply(&answer, FRESH_AGE_S, query, client, out);
     }
 
@@ -419,7 +458,7 @@ impl Forwarder {
     pub async fn resolve_addresses(&self, name: DnsName, rtype: Rtype, client: &Client) -> Addresses {
         let guest = client.guest.as_ref();
         let pending = PendingQuery::new(for_guest(ForwardQuery::new(name, rtype), guest));
-        let answer = self.resolve(pending, guest).await;
+        let answer = self.resolve(pending, Requester::of(client)).await;
         answer.addresses(rtype, FRESH_AGE_S)
     }
 
@@ -433,20 +472,20 @@ impl Forwarder {
         guest: Option<&Guest>,
     ) -> Option<Vec<IpAddr>> {
         let pending = PendingQuery::new(for_guest(ForwardQuery::new(name, rtype), guest));
-        let answer = self.resolve(pending, guest).await;
+        let answer = self.resolve(pending, Requester::without_address(guest)).await;
         answer.addresses(rtype, FRESH_AGE_S).to_vec()
     }
 
     /// Resolves a query completely, following CNAMEs across local and external zones.
-    async fn resolve(&self, pending: PendingQuery, guest: Option<&Guest>) -> UpstreamResponse {
+    async fn resolve(&self, pending: PendingQuery, requester: Requester<'_>) -> UpstreamResponse {
         let PendingQuery {
             mut upstream_query,
             mut partial_answer,
         } = pending;
         for _ in 0..MAX_CHAIN_LOOKUPS {
-            let (step_answer, age_s) = if self.resolves_locally(upstream_query.name(), guest) {
+            let (step_answer, age_s) = if self.resolves_locally(upstream_query.name(), requester) {
                 (
-                    Arc::new(self.resolve_locally(&upstream_query, guest).await),
+                    Arc::new(self.resolve_locally(&upstream_query, requester).await),
                     FRESH_AGE_S,
                 )
             } else {
@@ -466,32 +505,32 @@ impl Forwarder {
     async fn resolve_locally(
         &self,
         upstream_query: &ForwardQuery,
-        guest: Option<&Guest>,
+        requester: Requester<'_>,
     ) -> UpstreamResponse {
         // If the answer needs an ALIAS target's addresses, the snapshot stores the target's name in the cell.
         let (answer, alias_target) = {
             let target_cell = OnceCell::new();
             let answer =
-                self.answer_from_snapshot(upstream_query, guest, ExternalTarget::Pending(&target_cell));
+                self.answer_from_snapshot(upstream_query, requester, ExternalTarget::Pending(&target_cell));
             (answer, target_cell.into_inner())
         };
         let Some(name) = alias_target else {
             return answer;
         };
         // A name that belongs to a local zone is never sent upstream, not even as an ALIAS target.
-        if self.resolves_locally(&name, guest) {
+        if self.resolves_locally(&name, requester) {
             return answer;
         }
         let (target_answer, age_s) = self.resolve_upstream(&upstream_query.with_name(name)).await;
         let addresses = target_answer.addresses(upstream_query.rtype(), age_s);
-        self.answer_from_snapshot(upstream_query, guest, ExternalTarget::Resolved(&addresses))
+        self.answer_from_snapshot(upstream_query, requester, ExternalTarget::Resolved(&addresses))
     }
 
     /// Queries the local zones as if they were an upstream: encodes the query, and parses their reply.
     fn answer_from_snapshot(
         &self,
         upstream_query: &ForwardQuery,
-        guest: Option<&Guest>,
+        requester: Requester<'_>,
         external: ExternalTarget<'_>,
     ) -> UpstreamResponse {
         let context = QueryContext {
@@ -500,21 +539,25 @@ impl Forwarder {
             reserved_bytes: 0,
             cookies: None,
             now_s: now_s(),
-            guest,
-            // Only clients that may use this server as their resolver get here.
+            guest: requester.guest,
+            client_address: requester.address,
+            server_id: None,
             may_sign: true,
+            // Only clients that may use this server as their resolver get here.
             may_recurse: true,
             external_target: external,
         };
         let id = [0; 2];
         let mut reply = Vec::new();
-        answer_with_context(
+        let answer = answer_with_context(
             &self.snapshot.load(),
             &upstream_query.to_message(id),
             &context,
             &mut reply,
         );
-        UpstreamResponse::read(upstream_query, id, &reply).unwrap_or_else(|_| UpstreamResponse::failure())
+        UpstreamResponse::read(upstream_query, id, &reply)
+            .unwrap_or_else(|_| UpstreamResponse::failure())
+            .with_error(answer.error)
     }
 
     /// Writes `answer` to `out` as the reply to `query`, with its TTLs reduced by `age_s`.
@@ -529,7 +572,8 @@ impl Forwarder {
         let secrets = self.cookies.load().at(now_s());
         let cookies = cookies::for_client(&secrets, client.address);
         let transport = client.protocol.transport();
-        let outcome = answer.write(query, age_s, transport, cookies, out);
+        let server_id = self.server_id.as_deref().map(str::as_bytes);
+        let outcome = answer.write(query, age_s, transport, cookies, server_id, out);
         if self.rotates_addresses {
             rotate(out);
         }

@@ -21,7 +21,7 @@
 #![expect(missing_debug_implementations, reason = "public only for flashdns-server")]
 
 pub mod catalog_zone;
-mod client;
+pub mod client;
 pub mod clock;
 pub mod config;
 pub mod context;
@@ -29,6 +29,7 @@ pub mod dnstap;
 pub mod forward;
 mod header;
 pub mod listener;
+pub mod match_list;
 pub mod metrics;
 pub mod model;
 pub mod network;

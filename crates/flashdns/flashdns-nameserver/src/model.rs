@@ -4,11 +4,14 @@
 use std::{collections::BTreeMap, net::SocketAddr};
 
 use flashdns_client::zones::{CatalogScope, Visibility};
-use flashdns_core::{DnsName, RrSet, Rtype};
+use flashdns_core::{DnsName, RrSet, Rtype, address_set::AddressSet};
 use hearth_types::{Labels, Name};
 use serde::{Deserialize, Serialize};
 
-use crate::network::Network;
+use crate::{
+    match_list::{MatchRule, allowed_addresses},
+    network::Network,
+};
 
 /// A comment on a record set.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -166,6 +169,16 @@ pub struct Edit {
     pub after: NameData,
 }
 
+/// Makes a zone the version of its name for certain clients.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct View {
+    pub name: Name,
+    pub match_clients: Vec<MatchRule>,
+    /// The view with the lowest value is tried first.
+    pub priority: u32,
+}
+
 /// The options of a primary zone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -186,6 +199,12 @@ pub struct ZoneOptions {
     /// Values that API clients store with the zone. Options that were added after the fields above are stored
     /// here too, because an older release rejects an unknown field but preserves an unknown metadata key.
     pub metadata: BTreeMap<String, Vec<String>>,
+    /// The clients that may query the zone; empty for all. This and `view` are fields, not metadata, so that
+    /// an older release rejects a restricted zone instead of publishing it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allow_query: Vec<MatchRule>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub view: Option<View>,
 }
 
 // Keys of the options in `ZoneOptions::metadata`. API clients cannot write lower-case keys, so these cannot
@@ -205,6 +224,20 @@ impl ZoneOptions {
             Some(value) => self.metadata.insert(key.to_owned(), vec![value]),
             None => self.metadata.remove(key),
         };
+    }
+
+    pub fn view_name(&self) -> Option<&Name> {
+        self.view.as_ref().map(|view| &view.name)
+    }
+
+    /// Whether the answers depend on a client's address.
+    pub fn is_restricted(&self) -> bool {
+        self.view.is_some() || !self.allow_query.is_empty()
+    }
+
+    /// Returns the clients that may query the zone, or `None` if all may.
+    pub(crate) fn allowed_clients(&self) -> Option<AddressSet> {
+        (!self.allow_query.is_empty()).then(|| allowed_addresses(&self.allow_query))
     }
 
     /// Returns the zone's labels, which are stored as `KEY=VALUE`.

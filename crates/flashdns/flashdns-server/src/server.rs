@@ -270,6 +270,7 @@ impl Server {
             remotes: Default::default(),
             local_addresses: LocalAddresses::new(&config.flashdns),
             rotates_addresses: config.flashdns.rotate_addresses,
+            server_id: config.flashdns.effective_server_id()?,
             tap,
             forwarder,
             zones: zones.clone(),

@@ -27,6 +27,7 @@ use flashdns_core::{
     update::{Update, is_update, rcode},
 };
 use flashdns_nameserver::{
+    client::own_address,
     context::{ReplyTo, ServerContext, UpdateJob},
     model::Names,
     store::{
@@ -243,17 +244,21 @@ fn check_and_apply(
     Ok(())
 }
 
+fn is_listed_for_updates(zone: &ZoneRef, key: &KnownKey) -> bool {
+    let listed_keys = zone
+        .primary()
+        .and_then(|zone| zone.options().metadata.get(UPDATE_KEYS));
+    listed_keys
+        .into_iter()
+        .flatten()
+        .any(|name| name.parse().as_ref() == Ok(key.key.name()))
+}
+
 /// Returns the key with its effective scope in `zone`. A key that was created through the PowerDNS API has
 /// access only to the zones whose metadata lists it. If `zone` lists such a key, the returned key is scoped
 /// to `zone`. Any other key is returned unchanged.
 fn key_scoped_to(zone: &ZoneRef, key: &KnownKey) -> KnownKey {
-    let listed_keys = zone
-        .primary()
-        .and_then(|zone| zone.options().metadata.get(UPDATE_KEYS));
-    let is_listed = listed_keys
-        .into_iter()
-        .flatten()
-        .any(|name| name.parse().as_ref() == Ok(key.key.name()));
+    let is_listed = is_listed_for_updates(zone, key);
     let mut key = key.clone();
     if is_listed && *key.scope == KeyScope::only_zones_listing_key() {
         Arc::make_mut(&mut key.scope).zones = vec![zone.id()];
@@ -381,9 +386,16 @@ impl App {
             return Ok(ZoneRef::Cluster(name.clone()));
         }
 
-        // Find the primary zones of this name that both the key and its owner may use.
+        // Of the public versions of this name, the update addresses only one.
         let primaries = self.primaries.load();
-        let mut candidates: Vec<ZoneRef> = primaries.named(name).cloned().map(ZoneRef::Primary).collect();
+        let public = primaries.version_for(name, own_address(job.client), |zone| {
+            let zone = ZoneRef::Primary(zone.clone());
+            is_listed_for_updates(&zone, &job.key) || job.key.scope.zones.contains(&zone.id())
+        });
+        let private = primaries.named(name).filter(|zone| zone.is_private());
+
+        // Keep the zones that both the key and its owner may use.
+        let mut candidates: Vec<ZoneRef> = private.chain(public).cloned().map(ZoneRef::Primary).collect();
         let is_private = |zone: &ZoneRef| zone.primary().is_some_and(|zone| zone.is_private());
         let public_zone_exists = candidates.iter().any(|zone| !is_private(zone));
         let owner_may_use = |zone: &ZoneRef| {

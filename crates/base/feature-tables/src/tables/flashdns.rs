@@ -2,7 +2,30 @@
 
 use crate::{Feature, FeatureLevel};
 
+/// A zone answers by the client's address. The previous release would not serve such a primary zone, and would
+/// serve such a secondary zone to everyone.
+pub const CLIENT_NETWORKS: Feature = Feature {
+    id: "zone-views",
+    level: FeatureLevel(2),
+    summary: "a zone with a view or `allow_query`",
+    note: "",
+    stored: &[
+        "flashdns-nameserver::MatchRule",
+        "flashdns-nameserver::View",
+        "flashdns-nameserver::ZoneOptions.allow_query",
+        "flashdns-nameserver::ZoneOptions.view",
+    ],
+};
+
 pub(super) const TABLE: &[Feature] = &[
+    CLIENT_NETWORKS,
+    Feature {
+        id: "server-id",
+        level: FeatureLevel::PREVIOUS,
+        summary: "NSID and `id.server`",
+        note: "Unset `flashdns.server_id` before a rollback.",
+        stored: &["flashdns-nameserver::FlashDnsConfig.server_id"],
+    },
     Feature {
         id: "default-chains",
         level: FeatureLevel::PREVIOUS,

@@ -242,6 +242,8 @@ fn query(tree: &Snapshot, owner: &str, now_s: u64) {
         guest: None,
         may_sign: true,
         may_recurse: false,
+        client_address: [192, 0, 2, 1].into(),
+        server_id: None,
         external_target: ExternalTarget::Unavailable,
     };
     let mut reply = Vec::new();

@@ -11,7 +11,7 @@ use flashdns_core::{
 use hearth_service::clock::now_s;
 
 use crate::{
-    client::Client,
+    client::{Client, own_address},
     context::ServerContext,
     header,
     rotation::rotate,
@@ -121,6 +121,7 @@ impl<'a> Answerer<'a> {
     pub(crate) fn answer_unsigned(&self, query: &[u8], client: &Client, out: &mut Vec<u8>) -> QueryResult {
         let alias_target = OnceCell::new();
         let answer = self.respond(
+            &self.snapshot,
             query,
             client,
             ExternalTarget::Pending(&alias_target),
@@ -145,7 +146,7 @@ impl<'a> Answerer<'a> {
         };
         match tsig_check {
             TsigCheck::Unsigned => {
-                let answer = self.respond(query, client, external, NO_TSIG_BYTES, out);
+                let answer = self.respond(&self.snapshot, query, client, external, NO_TSIG_BYTES, out);
                 (answer, answer.has_valid_cookie)
             }
             // `check` has already written the error reply.
@@ -155,7 +156,17 @@ impl<'a> Answerer<'a> {
             }
             TsigCheck::Valid(known_key, mut signer) => {
                 let tsig_bytes = known_key.key.max_signature_len();
-                let answer = self.respond(query, client, external, tsig_bytes, out);
+                let answer = match outbound::for_soa_query(self.shared, query, &known_key, client.address) {
+                    Some(zone) => {
+                        // Only the main tree is filtered for guests.
+                        let client = Client {
+                            guest: None,
+                            ..client.clone()
+                        };
+                        self.respond(&zone, query, &client, external, tsig_bytes, out)
+                    }
+                    None => self.respond(&self.snapshot, query, client, external, tsig_bytes, out),
+                };
                 if answer.outcome != Outcome::NoReply {
                     signer.sign(out, self.now_s);
                 }
@@ -169,6 +180,7 @@ impl<'a> Answerer<'a> {
     /// Writes the response, leaving `reserved_bytes` free for a TSIG record.
     fn respond(
         &self,
+        snapshot: &Snapshot,
         query: &[u8],
         client: &Client,
         external: ExternalTarget<'_>,
@@ -189,12 +201,14 @@ impl<'a> Answerer<'a> {
             now_s: self.signing_time_s,
             may_sign: self.may_sign,
             guest: client.guest.as_ref(),
+            client_address: own_address(client.address),
+            server_id: self.shared.server_id.as_deref().map(str::as_bytes),
             // `may_recurse` only decides which of the projects' primary zones the client sees. If there are
             // no such zones, the check of the client's network is skipped.
-            may_recurse: self.snapshot.has_own_tree_zones() && self.shared.forwarder.allows_client(client),
+            may_recurse: snapshot.has_own_tree_zones() && self.shared.forwarder.allows_client(client),
             external_target: external,
         };
-        let result = answer_with_context(&self.snapshot, query, &context, out);
+        let result = answer_with_context(snapshot, query, &context, out);
         if self.shared.rotates_addresses {
             rotate(out);
         }

@@ -16,7 +16,11 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use flashdns_core::{DnsName, primary::OwnTreeZones, secondary::SecondaryTree};
+use flashdns_core::{
+    DnsName,
+    primary::{OwnTreeZone, OwnTreeZones},
+    secondary::SecondaryTree,
+};
 
 use super::{
     maps,
@@ -172,11 +176,21 @@ impl ZoneTable {
             .primaries
             .named(name)
             .filter(|zone| zone.is_private())
-            .map(|zone| &zone.served);
-        let secondary = self.secondaries.get(name).map(|zone| zone.records.served());
-        let public = self.primaries.public(name).map(|zone| &zone.served);
+            .map(|zone| zone.served.clone());
+        let secondary = self.secondaries.get(name).map(|zone| {
+            let served = zone.records.served();
+            match zone.onward.options.allowed_clients() {
+                None => served.clone(),
+                allow_query => Arc::new(OwnTreeZone {
+                    allow_query,
+                    ..OwnTreeZone::clone(served)
+                }),
+            }
+        });
+        let versions = self.primaries.public_versions(name);
+        let public = versions.iter().map(|zone| zone.served.clone());
         self.served
-            .set(name, private.chain(secondary).chain(public).cloned().collect());
+            .set(name, private.chain(secondary).chain(public).collect());
     }
 
     /// Decides whether the name gets a secondary zone. Its own configuration takes precedence over any
@@ -243,8 +257,9 @@ impl ZoneTable {
         // catalog still lists it.
         if self
             .primaries
-            .public(member)
-            .is_some_and(|zone| zone.options().approved)
+            .public_versions(member)
+            .iter()
+            .any(|zone| zone.options().approved)
         {
             return Some(Exclusion::Primary);
         }

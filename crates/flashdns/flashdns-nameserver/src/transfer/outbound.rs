@@ -20,6 +20,7 @@ use tokio::{
 };
 
 use super::source;
+pub(crate) use super::source::for_soa_query;
 use crate::{
     context::ServerContext,
     header,

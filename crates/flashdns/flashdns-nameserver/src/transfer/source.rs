@@ -1,8 +1,8 @@
 //! Authorizes a transfer request, and selects the zone that it gets.
 //!
-//! Several zones can have the requested name: private zones of projects, a public primary zone, a secondary
-//! zone, and a built-in zone of the cluster. A project's part of the cluster's domain, `PROJECT.DOMAIN`, can
-//! also be transferred as if it were a zone.
+//! Several zones can have the requested name: private zones of projects, the versions of a public primary
+//! zone, a secondary zone, and a built-in zone of the cluster. A project's part of the cluster's domain,
+//! `PROJECT.DOMAIN`, can also be transferred as if it were a zone.
 
 use std::{
     net::IpAddr,
@@ -10,12 +10,14 @@ use std::{
 };
 
 use flashdns_core::{
-    Catalog, DnsName, Rtype, Snapshot, journal::JournalStep, transfer::TransferRequest, update::rcode,
+    Catalog, DnsName, Rtype, Snapshot, answer::soa_query_name, journal::JournalStep,
+    transfer::TransferRequest, update::rcode,
 };
 use hearth_types::ProjectId;
 use iam_client::ResourceRef;
 
 use crate::{
+    client::own_address,
     context::ServerContext,
     store::{
         keys::KnownKey,
@@ -28,7 +30,7 @@ use crate::{
 pub(super) type TransferSource = (Snapshot, Option<Vec<Arc<JournalStep>>>);
 
 /// Returns whether the key may be used for transfers and its scope includes the zone. `project` is `None` for
-/// a zone of the cluster. `reference` is the zone's name, or `NAME@PROJECT` for a private zone.
+/// a zone of the cluster. `reference` is the zone's ID in the API.
 fn key_covers(key: &KnownKey, project: Option<ProjectId>, reference: &str) -> bool {
     key.may_transfer && key.scope.allows_owner(project) && key.scope.allows_zone(reference)
 }
@@ -76,13 +78,23 @@ impl Requester<'_> {
         if self.key.is_some_and(|key| key_authorizes(self.shared, key, zone)) {
             return true;
         }
-        if zone.is_private() {
+        // An address authorizes only the version that it gets its answers from. A guest's synthetic address is
+        // used here, because a tenant can choose the VM's own.
+        if zone.is_private() || !zone.matches_client(self.address) {
             return false;
         }
         self.is_trusted
             || primaries
                 .policies(zone)
                 .any(|policy| policy.lists_address(self.address))
+    }
+
+    /// Whether the key is meant for this version of a zone in particular.
+    fn key_names(&self, zone: &PrimaryZone, primaries: &PrimaryZones) -> bool {
+        self.key.is_some_and(|key| {
+            key.scope.zones.contains(&zone.reference())
+                || primaries.policies(zone).any(|policy| policy.lists_key(key))
+        })
     }
 
     fn may_transfer_secondary(&self, zone: &SecondaryZone) -> bool {
@@ -139,10 +151,16 @@ pub(super) fn find(
     // client may transfer several zones, a zone that lists the key wins, and then the public zone.
     let lists_key = |zone: &PrimaryZone| key.is_some_and(|key| zone.policy().lists_key(key));
     let is_public_zone_shadowed = is_built_in || secondary.is_some();
+    let public = primaries
+        .version_for(&request.zone, own_address(client), |zone| {
+            requester.key_names(zone, &primaries)
+        })
+        .filter(|_| !is_public_zone_shadowed);
     let zones = primaries
         .named(&request.zone)
-        .filter(|zone| requester.may_transfer_primary(zone, &primaries))
-        .filter(|zone| zone.is_private() || !is_public_zone_shadowed);
+        .filter(|zone| zone.is_private())
+        .chain(public)
+        .filter(|zone| requester.may_transfer_primary(zone, &primaries));
     if let Some(zone) = zones.max_by_key(|zone| (lists_key(zone), !zone.is_private())) {
         let steps = request
             .client_serial
@@ -168,6 +186,36 @@ pub(super) fn find(
         shared.zones.project_of_zone(&request.zone)
     };
     find_built_in(&requester, request, built_in, project, &primaries)
+}
+
+/// Returns the zone that answers a signed query for the SOA of a name with views or `allow_query`, if the
+/// client may transfer it. A secondary compares serials before each transfer, so it must get the SOA of the
+/// version that it transfers.
+pub(crate) fn for_soa_query(
+    shared: &ServerContext,
+    query: &[u8],
+    key: &KnownKey,
+    client: IpAddr,
+) -> Option<Snapshot> {
+    let zone = soa_query_name(query)?;
+    let is_restricted = match shared.secondaries.load().get(&zone) {
+        Some(secondary) => secondary.onward.options.is_restricted(),
+        None => shared
+            .primaries
+            .load()
+            .named(&zone)
+            .any(|zone| zone.options().is_restricted()),
+    };
+    // A transfer of a project's part of the domain builds a zone, which is too slow for a query.
+    if !is_restricted || shared.zones.project_of_zone(&zone).is_some() {
+        return None;
+    }
+    let request = TransferRequest {
+        zone,
+        client_serial: None,
+    };
+    let (tree, _) = find(shared, &request, Some(key), client).ok()?;
+    Some(tree)
 }
 
 /// Authorizes and returns a built-in zone or, if `project` is set, that project's part of the domain.

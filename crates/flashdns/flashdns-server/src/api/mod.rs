@@ -27,6 +27,7 @@ mod records;
 mod secondary;
 pub(crate) mod transfer_inputs;
 mod update_access;
+mod views;
 mod warnings;
 mod wire;
 mod zone_ref;

@@ -6,8 +6,10 @@
 //!
 //! The *registry* is one Chainfire key that serializes the checks of names; see [`App::guard_names`].
 
+use std::sync::Arc;
+
 use chainfire_client::{Compare, Op};
-use flashdns_client::zones::Visibility;
+use flashdns_client::zones::{MAX_VIEWS, Visibility};
 use flashdns_core::{DnsName, Rtype};
 use flashdns_nameserver::{
     model::ZoneOptions,
@@ -29,6 +31,24 @@ fn already_exists(name: &DnsName) -> ApiError {
         ErrorKind::AlreadyExists,
         format!("the zone `{name}` already exists"),
     )
+}
+
+/// Checks that a zone may join `others`, the versions that its project already has of its name.
+fn check_further_version(head: &Head, others: &[&Arc<PrimaryZone>]) -> Result<(), ApiError> {
+    let view = head.options.view_name();
+    if let Some(same) = others.iter().find(|zone| zone.options().view_name() == view) {
+        let message = format!("the zone `{}` already exists", same.reference());
+        return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+            .hint("a further version needs a `--view` of its own; a private zone can have any name"));
+    }
+    let view_count = others.iter().filter(|zone| zone.options().view.is_some()).count();
+    if view.is_some() && view_count >= MAX_VIEWS {
+        return Err(ApiError::new(
+            ErrorKind::ResourceExhausted,
+            format!("a zone has at most {MAX_VIEWS} views"),
+        ));
+    }
+    Ok(())
 }
 
 /// Requires the caller to be a cluster administrator. The closure explains why, for the error message.
@@ -114,13 +134,19 @@ impl App {
             return if exists { Err(already_exists(name)) } else { Ok(()) };
         }
 
-        // Any other zone needs a name that is unique in the cluster.
+        // Any other zone needs a name that no other project has, not even in a view.
         let secondaries = self.secondaries.load();
-        let is_taken_by_primary = primaries.public(name).is_some_and(|zone| zone.id != id);
+        let mut versions = primaries.public_versions(name);
+        versions.retain(|zone| zone.id != id);
+        let is_taken_by_primary = versions.iter().any(|zone| zone.head.project != head.project);
         let is_taken_by_secondary = !promotes && secondaries.get(name).is_some();
         if is_taken_by_primary || is_taken_by_secondary {
             return Err(already_exists(name)
                 .hint("public zone names are unique in the cluster; a private zone can have any name"));
+        }
+        if !versions.is_empty() {
+            // The checks below have already granted the name to this project.
+            return check_further_version(head, &versions);
         }
         self.check_cluster_overlap(ctx, head)?;
         if name.labels().count() == 1 {
@@ -129,9 +155,10 @@ impl App {
 
         // Check the public zones of other projects that are directly above this zone or anywhere below it.
         let closest_above = std::iter::successors(name.parent(), DnsName::parent)
-            .find_map(|ancestor| primaries.public(&ancestor));
+            .map(|ancestor| primaries.public_versions(&ancestor))
+            .find(|versions| !versions.is_empty());
         let below = primaries.within(name).filter(|zone| !zone.is_private());
-        let neighbours = closest_above.into_iter().chain(below);
+        let neighbours = closest_above.into_iter().flatten().chain(below);
         for other in neighbours.filter(|zone| zone.head.project != head.project) {
             self.check_neighbour(ctx, name, other)?;
         }
@@ -233,6 +260,7 @@ impl App {
                 .hint("list its secondaries in `notify`"));
         }
 
+        super::views::check_options(new)?;
         Self::check_effects_beyond_project(ctx, old, new)?;
         self.update_key_owners(ctx, old, new, key_owners)
     }

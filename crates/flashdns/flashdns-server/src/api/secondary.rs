@@ -54,6 +54,7 @@ fn describe(zone: &DnsName, config: &SecondaryConfig, options: &ZoneOptions) -> 
     let secondary_view: &mut SecondaryDetails = details.secondary.get_or_insert_default();
     secondary_view.catalog = config.is_catalog;
     secondary_view.member_of = config.catalog.as_ref().map(ToString::to_string);
+    secondary_view.allow_query = to_strings(&options.allow_query);
     secondary_view.allow_transfer = to_strings(&options.allow_transfer);
     secondary_view.transfer_keys = to_strings(&options.transfer_keys);
     secondary_view.notify = to_strings(&options.notify);
@@ -160,7 +161,7 @@ impl App {
 
     /// Applies `update` to a secondary zone's outbound transfer options, and checks that the caller may do
     /// so.
-    fn updated_outbound_options(
+    async fn updated_outbound_options(
         &self,
         ctx: &OpContext,
         old: &OutboundTransferConfig,
@@ -173,9 +174,10 @@ impl App {
             || update.member_of.is_some()
             || update.update_keys.is_some()
             || update.allow_update.is_some()
+            || super::views::is_in_update(update)
         {
             return Err(invalid(
-                "`visibility`, `approved`, `serial`, `producer`, `member_of` and the options for updates apply only to primary zones",
+                "`visibility`, `approved`, `serial`, `producer`, `member_of`, views and the options for updates apply only to primary zones",
             ));
         }
         let mut new = old.clone();
@@ -184,6 +186,9 @@ impl App {
             ctx.check("dns.zone.update", &ResourceRef::Root)?;
         }
         self.check_options(ctx, &old.options, &new.options, &mut new.key_owners)?;
+        if new.options.is_restricted() {
+            self.require_client_networks().await?;
+        }
         Ok(new)
     }
 
@@ -216,7 +221,9 @@ impl App {
             .get(&zone)
             .filter(|zone| zone.definition.catalog.is_some())
             .map(|zone| zone.onward.clone());
-        let outbound = self.updated_outbound_options(ctx, &member_options.unwrap_or_default(), options)?;
+        let outbound = self
+            .updated_outbound_options(ctx, &member_options.unwrap_or_default(), options)
+            .await?;
 
         let config_key = secondary::key(&zone);
         let value = config
@@ -257,7 +264,7 @@ impl App {
         if is_within_builtin_zone {
             ctx.check(super::placement::APPROVE, &ResourceRef::Root)?;
         }
-        if self.primaries.load().public(zone).is_some() {
+        if !self.primaries.load().public_versions(zone).is_empty() {
             return Err(ApiError::new(
                 ErrorKind::AlreadyExists,
                 format!("the zone `{zone}` already exists"),
@@ -352,7 +359,7 @@ impl App {
                 .map_err(|error| ApiError::internal("reading the zone", error))?,
             None => OutboundTransferConfig::default(),
         };
-        let outbound = self.updated_outbound_options(ctx, &old_outbound, &update)?;
+        let outbound = self.updated_outbound_options(ctx, &old_outbound, &update).await?;
 
         // Write what differs, unless either entry has changed since it was read.
         let mut writes = Vec::new();

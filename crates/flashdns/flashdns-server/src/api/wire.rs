@@ -178,7 +178,7 @@ pub(super) struct RecordFilter {
 #[into_params(parameter_in = Path)]
 #[expect(dead_code, reason = "only describes the path")]
 pub(super) struct ZonePath {
-    /// Name of the zone, or `NAME@PROJECT` for a private zone. The trailing dot is optional.
+    /// Name of the zone, `NAME@PROJECT` for a private zone, or `NAME@PROJECT:VIEW`. The trailing dot is optional.
     #[param(min_length = 1, max_length = 1024, example = "default.hearth.internal")]
     zone: String,
 }
@@ -196,7 +196,7 @@ pub(super) struct KeyPath {
 #[into_params(parameter_in = Path)]
 #[expect(dead_code, reason = "only describes the path")]
 pub(super) struct RecordSetPath {
-    /// Name of the zone, or `NAME@PROJECT` for a private zone. The trailing dot is optional.
+    /// Name of the zone, `NAME@PROJECT` for a private zone, or `NAME@PROJECT:VIEW`. The trailing dot is optional.
     #[param(min_length = 1, max_length = 1024, example = "default.hearth.internal")]
     zone: String,
     /// Fully qualified name of the record.

@@ -2,8 +2,9 @@
 //!
 //! *Built-in* zones exist without being created: the cluster's domain, its reverse zones, and one zone per
 //! project. Projects also create *primary* zones, which are public or private. Several projects may each have
-//! a private zone of the same name, so a request can name a zone as `NAME@PROJECT`. *Secondary* zones are
-//! read-only copies from other servers, so opening one here is an error.
+//! a private zone of the same name, so a request can name a zone as `NAME@PROJECT`. Only `NAME@PROJECT:VIEW`
+//! selects a zone in a view. *Secondary* zones are read-only copies from other servers, so opening one here is
+//! an error.
 
 use std::sync::Arc;
 
@@ -34,7 +35,7 @@ impl ZoneRef {
         }
     }
 
-    /// Returns the zone's ID in the API: its name, or `NAME@PROJECT` for a private zone.
+    /// Returns the zone's ID in the API: its name, `NAME@PROJECT` for a private zone, or `NAME@PROJECT:VIEW`.
     pub(crate) fn id(&self) -> String {
         self.primary()
             .map_or_else(|| self.name().to_string(), PrimaryZone::reference)
@@ -68,14 +69,20 @@ pub(super) fn parse_existing_zone(name: &str) -> Result<DnsName, ApiError> {
     parse_zone(name).or_else(|error| name.parse().map_err(|_| error))
 }
 
-/// Splits `NAME` or `NAME@PROJECT`.
-fn parse_reference(text: &str) -> Result<(DnsName, Option<Name>), ApiError> {
-    if let Some((name, project)) = text.rsplit_once('@')
-        && let Ok(project) = project.parse::<Name>()
-    {
-        return Ok((parse_existing_zone(name)?, Some(project)));
+/// Splits `NAME`, `NAME@PROJECT` or `NAME@PROJECT:VIEW`.
+fn parse_reference(text: &str) -> Result<(DnsName, Option<Name>, Option<Name>), ApiError> {
+    if let Some((name, qualifier)) = text.rsplit_once('@') {
+        let (project, view) = match qualifier.split_once(':') {
+            Some((project, view)) => (project, Some(view)),
+            None => (qualifier, None),
+        };
+        if let Ok(project) = project.parse::<Name>()
+            && let Ok(view) = view.map(str::parse::<Name>).transpose()
+        {
+            return Ok((parse_existing_zone(name)?, Some(project), view));
+        }
     }
-    Ok((parse_existing_zone(text)?, None))
+    Ok((parse_existing_zone(text)?, None, None))
 }
 
 impl App {
@@ -102,7 +109,7 @@ impl App {
         }
     }
 
-    /// Returns the zone that `reference` (`NAME` or `NAME@PROJECT`) selects, if the caller may perform `action` on
+    /// Returns the zone that `reference` (see [`ZoneRef::id`]) selects, if the caller may perform `action` on
     /// it. A zone that is invisible to the caller is reported as not found.
     pub(crate) fn open_zone(
         &self,
@@ -110,7 +117,7 @@ impl App {
         action: &'static str,
         reference: &str,
     ) -> Result<ZoneRef, ApiError> {
-        let (mut name, project) = parse_reference(reference)?;
+        let (mut name, project, view) = parse_reference(reference)?;
         let check = |zone: &PrimaryZone| ctx.check(action, &self.resource(Some(zone.head.project)));
         let is_visible = |zone: &PrimaryZone| check(zone) != Err(Denied::Invisible);
         let primaries = self.primaries.load();
@@ -133,6 +140,7 @@ impl App {
         let mut candidates: Vec<&Arc<PrimaryZone>> = primaries
             .named(&name)
             .filter(|zone| is_in_named_project(zone) && is_visible(zone))
+            .filter(|zone| zone.options().view_name() == view.as_ref())
             .collect();
         if project.is_some() {
             // `NAME@PROJECT` prefers the private zone, so sort it to the front.
@@ -154,7 +162,10 @@ impl App {
                             .hint(format!("select one as `{name}@PROJECT`")));
                     }
                 }
-                builtin => return builtin,
+                builtin => {
+                    let visible = primaries.named(&name).filter(|zone| is_visible(zone));
+                    return builtin.map_err(|error| super::views::hint_at_views(error, visible));
+                }
             }
         }
         let zone = candidates.first().ok_or(Denied::Invisible)?;

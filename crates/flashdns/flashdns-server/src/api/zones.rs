@@ -37,6 +37,7 @@ use super::{
     placement::APPROVE,
     primary::{NameGuard, add_edits, commit_on, primary_error},
     secondary::{ReadableZone, secondary_details},
+    views,
     zone_ref::{ZoneRef, parse_existing_zone, parse_zone},
 };
 
@@ -102,6 +103,7 @@ pub(super) fn apply_update(update: &ZoneUpdate, options: &mut ZoneOptions) -> Re
             .collect::<Result<_, _>>()?;
     }
     super::update_access::apply(update, options)?;
+    views::apply(update, options)?;
     if let Some(name) = &update.notify_key {
         options.notify_key = if name.is_empty() {
             None
@@ -171,6 +173,12 @@ impl App {
         let mut details = PrimaryDetails::default();
         details.visibility = options.visibility;
         details.approved = options.approved;
+        details.allow_query = to_strings(&options.allow_query);
+        if let Some(view) = &options.view {
+            details.view = Some(view.name.to_string());
+            details.match_clients = to_strings(&view.match_clients);
+            details.view_priority = Some(view.priority);
+        }
         (details.update_keys, details.allow_update) =
             super::update_access::allowed_keys_and_networks(options);
         details.names = primary.name_count();
@@ -239,6 +247,11 @@ impl App {
             .primary()
             .map(|zone| self.primary_warnings(zone))
             .unwrap_or_default();
+        if let Some(zone) = zone.primary() {
+            details
+                .warnings
+                .extend(views::audience_warning(&self.primaries.load(), zone));
+        }
         details
     }
 
@@ -412,6 +425,9 @@ impl App {
         if self.zones.project_zone(&project.name).is_err() {
             return Err(invalid("the project's name is too long for DNS"));
         }
+        if options.is_restricted() {
+            self.require_client_networks().await?;
+        }
         let serial = self.ensure_soa(&name, &mut names)?;
 
         // Build the head. A zone that a cluster administrator creates needs no separate approval.
@@ -546,6 +562,7 @@ impl App {
         let change = |head: &mut Head| {
             let old = head.options.clone();
             edit(&mut head.options)?;
+            views::check_same_view(&old, &head.options)?;
             self.check_options(ctx, &old, &head.options, &mut head.key_owners)?;
             self.check_catalog_options(ctx, Some(&old), head)?;
             let was_private = old.visibility == Visibility::Private;
@@ -601,6 +618,9 @@ impl App {
 
         let changes_options = options_update != ZoneUpdate::default();
         if changes_options {
+            if update.allow_query.as_ref().is_some_and(|list| !list.is_empty()) {
+                self.require_client_networks().await?;
+            }
             zone = self
                 .update_options(ctx, &zone, &|options| apply_update(&options_update, options))
                 .await?;

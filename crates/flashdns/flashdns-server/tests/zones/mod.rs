@@ -1,9 +1,11 @@
 //! Tests of projects' primary zones: life cycle, tenant isolation, TSIG keys, transfers and migration of
 //! signed zones. This file holds the shared fixture.
 
+mod allow_query;
 mod batches;
 mod builtin;
 mod catalogs;
+mod diagnostics;
 mod dname;
 mod dry_run;
 mod flood;
@@ -23,6 +25,7 @@ mod signing;
 mod tenants;
 mod transfer_access;
 mod unbound;
+mod views;
 mod xdp;
 
 use std::net::UdpSocket;

@@ -1,7 +1,7 @@
 //! Index of all primary zones by ID, name and project. It uses persistent maps, so the cost of publishing a
 //! change does not depend on the number of zones.
 
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 use flashdns_client::zones::CatalogScope;
 use flashdns_core::{DnsName, primary::Audience};
@@ -118,7 +118,7 @@ impl PrimaryZones {
         self.by_id.values()
     }
 
-    /// Returns the zones with this name: at most one public zone, and one private zone per project.
+    /// Returns the zones with this name: the public versions, and at most one private zone per project.
     pub fn named<'a>(&'a self, name: &DnsName) -> impl Iterator<Item = &'a Arc<PrimaryZone>> + use<'a> {
         self.by_name
             .get(&name.sort_key())
@@ -127,9 +127,39 @@ impl PrimaryZones {
             .filter_map(|id| self.by_id.get(id))
     }
 
-    /// Returns the zone with this name that is not private.
+    /// Returns the zone with this name that is neither private nor in a view.
     pub fn public(&self, name: &DnsName) -> Option<&Arc<PrimaryZone>> {
-        self.named(name).find(|zone| !zone.is_private())
+        self.named(name)
+            .find(|zone| !zone.is_private() && zone.options().view.is_none())
+    }
+
+    /// Returns the zones with this name that are not private, in the order in which a client is matched
+    /// against them. They all belong to one project.
+    pub fn public_versions(&self, name: &DnsName) -> Vec<&Arc<PrimaryZone>> {
+        let mut versions: Vec<_> = self.named(name).filter(|zone| !zone.is_private()).collect();
+        versions.sort_by_key(|&zone| {
+            let priority = zone.options().view.as_ref().map(|view| view.priority);
+            // IDs sort by creation time.
+            (priority.is_none(), priority, &zone.id)
+        });
+        versions
+    }
+
+    /// Returns the public version that a transfer or an update addresses: the one that `client` gets its
+    /// answers from. If the request's key is meant for certain versions, the choice is among those, so that
+    /// one host can reach several versions. The caller must still authorize the request.
+    pub fn version_for(
+        &self,
+        name: &DnsName,
+        client: IpAddr,
+        is_named_by_key: impl Fn(&Arc<PrimaryZone>) -> bool,
+    ) -> Option<&Arc<PrimaryZone>> {
+        let versions = self.public_versions(name);
+        let named = || versions.iter().copied().filter(|zone| is_named_by_key(zone));
+        named()
+            .find(|zone| zone.matches_client(client))
+            .or_else(|| named().next())
+            .or_else(|| versions.iter().copied().find(|zone| zone.matches_client(client)))
     }
 
     /// The zones at or below a name.
@@ -199,9 +229,9 @@ impl PrimaryZone {
 
     /// Returns whether the cluster's secondary servers may transfer this zone. Those servers may also be
     /// resolvers, so the zone must be approved by an administrator or shared with everyone. These are the
-    /// audiences from `Recursive` up.
+    /// audiences from `Recursive` up. A restricted zone is left out, because they would answer every client.
     pub(crate) fn is_for_cluster_secondaries(&self) -> bool {
-        self.served.audience >= Audience::Recursive && !self.is_catalog()
+        self.served.audience >= Audience::Recursive && !self.is_catalog() && !self.options().is_restricted()
     }
 
     pub(crate) fn policy(&self) -> TransferPolicy<'_> {
@@ -216,7 +246,7 @@ impl Head {
     /// Whether this is a catalog zone that should list `member`.
     pub fn lists(&self, member: &PrimaryZone) -> bool {
         let is_eligible = member.head.project == self.project && !member.is_private() && !member.is_catalog();
-        if !is_eligible {
+        if !is_eligible || member.options().view.is_some() {
             return false;
         }
         let Some(scope) = self.options.producer() else {
@@ -225,7 +255,8 @@ impl Head {
         };
         match member.options().member_of() {
             Some(assigned_catalog) => assigned_catalog == self.name,
-            None => scope == CatalogScope::Project,
+            // A catalog does not pass `allow_query` on, so a restricted zone is listed only on request.
+            None => scope == CatalogScope::Project && !member.options().is_restricted(),
         }
     }
 }

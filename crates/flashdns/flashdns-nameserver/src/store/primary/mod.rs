@@ -5,7 +5,7 @@
 //! /flashdns/v1/primaries/ID          JSON (Head): name, owner, options, serial, DNSSEC keys, and the runs, oldest first
 //! /flashdns/v1/runs/ID/RUN/PART      protobuf (see `run`): names with their data; a later run overrides an earlier one
 //! /flashdns/registry/v1              empty: its revision detects concurrent checks for name conflicts
-//! /flashdns/serials/v1/PROJECT/NAME  decimal: the last serial of a deleted zone
+//! /flashdns/serials/v1/PROJECT/NAME  decimal: the last serial of a deleted zone; NAME:VIEW in a view
 //! ```
 //! A change writes a new run, in as many requests as it needs, and then swaps the head in one transaction. A
 //! change of any size is therefore atomic within Chainfire's limits, and the serial is the same on every
@@ -149,7 +149,13 @@ impl Head {
 
     /// Returns the key that stores the zone's last serial after the zone is deleted.
     pub fn serial_key(&self) -> String {
-        format!("{}{}", serials_prefix(self.project), self.name)
+        let view = self.options.view_name().map(|view| format!(":{view}"));
+        format!(
+            "{}{}{}",
+            serials_prefix(self.project),
+            self.name,
+            view.unwrap_or_default()
+        )
     }
 
     /// Returns the stored size of the zone's records, including those that later runs override.

@@ -8,6 +8,7 @@
 
 use std::{
     collections::HashSet,
+    net::IpAddr,
     sync::{Arc, OnceLock},
 };
 
@@ -23,6 +24,7 @@ use hearth_seal::Sealer;
 
 use super::{Head, PrimaryError, run, run_prefix};
 use crate::{
+    match_list::allowed_addresses,
     model::{Follow, NameData, ZoneOptions},
     store::{
         dnssec::{Cache, DnssecError},
@@ -193,10 +195,13 @@ impl ZoneBuilder<'_> {
             self.set_keys(&head, &mut contents.catalog).err()
         };
 
+        let view = head.options.view.as_ref();
         let served = OwnTreeZone {
             apex: apex.clone(),
             owner: self.domain.child(head.project_name.as_str())?,
             audience: audience(&head.options),
+            view: view.map(|view| allowed_addresses(&view.match_clients)),
+            allow_query: head.options.allowed_clients(),
             tree: contents.catalog.snapshot(head.soa_serial()),
         };
         Ok(PrimaryZone {
@@ -350,13 +355,23 @@ impl PrimaryZone {
         self.served.audience == Audience::Owner
     }
 
+    /// Whether the zone is in no view, or in one that `client` belongs to.
+    pub fn matches_client(&self, client: IpAddr) -> bool {
+        self.served
+            .view
+            .as_ref()
+            .is_none_or(|clients| clients.contains(client))
+    }
+
     pub fn tree(&self) -> &Snapshot {
         &self.served.tree
     }
 
     /// Returns the string that identifies the zone in the API.
     pub fn reference(&self) -> String {
-        if self.is_private() {
+        if let Some(view) = self.options().view_name() {
+            format!("{}@{}:{view}", self.head.name, self.head.project_name)
+        } else if self.is_private() {
             format!("{}@{}", self.head.name, self.head.project_name)
         } else {
             self.head.name.to_string()
