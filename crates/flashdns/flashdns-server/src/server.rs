@@ -34,6 +34,7 @@ use flashdns_nameserver::{
         state_task::{EVENT_QUEUE_CAPACITY, Event, StateTask},
     },
     transfer::{
+        lag_probe,
         local_address::LocalAddresses,
         notify::{self, ZoneId},
         outbound::{MAX_SIGNING_TRANSFERS, MAX_TRANSFERS},
@@ -459,6 +460,8 @@ impl Server {
                 tasks.clone(),
             );
             tasks.spawn("notify", Kind::Critical, task);
+            let task = lag_probe::run(self.shared.clone(), tasks.clone());
+            tasks.spawn("secondary-lag", Kind::Critical, task);
         }
 
         self.dns_listeners.spawn(&self.shared, &self.identity, tasks);

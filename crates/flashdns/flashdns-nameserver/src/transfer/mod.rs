@@ -2,6 +2,8 @@
 
 mod files;
 pub(crate) mod inbound;
+pub mod lag;
+pub mod lag_probe;
 pub mod local_address;
 pub mod notify;
 pub mod notify_queue;

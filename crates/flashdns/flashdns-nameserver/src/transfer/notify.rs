@@ -349,6 +349,7 @@ impl Notifier {
                             project,
                             id: id.clone(),
                             zone: plan.name.clone(),
+                            serial: version.serial,
                             wire: wire.to_vec(),
                             key,
                             is_catalog_member: plan.is_catalog_member,

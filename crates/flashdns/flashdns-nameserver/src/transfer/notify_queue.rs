@@ -26,7 +26,7 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-use super::{local_address::connect_udp, notify::ZoneId};
+use super::{lag_probe::LagMonitor, local_address::connect_udp, notify::ZoneId};
 use crate::{
     context::ServerContext,
     header::{self, HEADER_LEN, OPCODE_NOTIFY},
@@ -58,6 +58,7 @@ pub(super) struct NotifyMessage {
     /// `None` for a zone of the cluster.
     pub(super) project: Option<ProjectId>,
     pub(super) zone: DnsName,
+    pub(super) serial: u32,
     /// The encoded message, with the ID 0 and no signature.
     pub(super) wire: Vec<u8>,
     pub(super) key: Option<Arc<tsig::Key>>,
@@ -134,6 +135,8 @@ struct State {
 pub struct NotifyQueues {
     state: Mutex<State>,
     sockets: Semaphore,
+    /// Checks that the secondaries act on the messages.
+    pub lag_monitor: LagMonitor,
 }
 
 impl Default for NotifyQueues {
@@ -141,6 +144,7 @@ impl Default for NotifyQueues {
         Self {
             state: Mutex::default(),
             sockets: Semaphore::new(MAX_SOCKETS),
+            lag_monitor: LagMonitor::default(),
         }
     }
 }
@@ -183,8 +187,9 @@ impl NotifyQueues {
         self.lock().rejections.values().cloned().collect()
     }
 
-    /// Drops the pending NOTIFY and any recorded rejection of a zone for one secondary.
+    /// Drops the pending NOTIFY and any recorded rejection or lag of a zone for one secondary.
     pub(super) fn cancel(&self, target: SocketAddr, id: &ZoneId) {
+        self.lag_monitor.cancel(target, id);
         let mut state = self.lock();
         state.rejections.remove(&(id.clone(), target));
         if let Some(queue) = state.queues.get_mut(&target) {
@@ -303,6 +308,9 @@ pub(super) fn push(
     target: SocketAddr,
     message: Arc<NotifyMessage>,
 ) {
+    let lag_monitor = &shared.notifies.lag_monitor;
+    lag_monitor.watch(target, message.clone(), shared.clock.now_s());
+
     let mut state = shared.notifies.lock();
     // A new queue gets a delivery task, which ends when the queue is empty.
     let queue = state.queues.entry(target).or_insert_with(|| {

@@ -58,6 +58,7 @@ async fn report(
         "unserved": unserved,
         "stale": stale,
         "rejected_notifies": rejected,
+        "lagging_secondaries": lagging_secondaries(&app, &context),
         "awaiting_ds": awaiting_ds,
         "xdp": context.xdp.list(),
     })))
@@ -104,6 +105,20 @@ fn rejected_notifies(app: &App, context: &ServerContext) -> Vec<Value> {
             let detail = format!("{} responds with {}", rejection.secondary, rejection.rcode);
             problems.push(problem(&rejection.zone.to_string(), project_name, &detail));
         }
+    }
+    problems
+}
+
+/// Lists the notified secondaries that do not follow their zones.
+fn lagging_secondaries(app: &App, context: &ServerContext) -> Vec<Value> {
+    let mut problems = Vec::new();
+    for lag in context.notifies.lag_monitor.lags(MAX_PROBLEMS) {
+        let project = lag.project.and_then(|id| app.authorizer.project_by_id(id));
+        let project_name = project
+            .as_ref()
+            .map_or(NO_PROJECT, |project| project.name.as_str());
+        let detail = format!("{} {}", lag.secondary, lag.result);
+        problems.push(problem(&lag.zone.to_string(), project_name, &detail));
     }
     problems
 }

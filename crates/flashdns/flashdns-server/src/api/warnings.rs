@@ -1,15 +1,16 @@
-//! Warnings about data that a zone holds but does not serve: records that a more specific zone hides, and
-//! excluded catalog members.
+//! Warnings about a zone's data: records that it holds but does not serve, records for which secondaries reject
+//! the zone, and excluded catalog members.
 
 use std::collections::BTreeSet;
 
-use flashdns_core::{DnsName, Rtype, Snapshot, primary::Audience};
+use flashdns_core::{DnsName, Rtype, Snapshot, limits::MAX_PORTABLE_SET_RECORDS, primary::Audience, text};
 use flashdns_nameserver::store::{primary::PrimaryZone, secondary::SecondaryZone};
 
 use super::app::App;
 
 const MAX_WARNINGS: usize = 100;
-const MAX_CHECKED_ALIASES: usize = 10_000;
+/// Maximum number of names that are checked for each kind of warning.
+const MAX_CHECKED_NAMES: usize = 10_000;
 
 fn truncate_warnings(mut warnings: impl Iterator<Item = String>) -> Vec<String> {
     let mut retained: Vec<String> = warnings.by_ref().take(MAX_WARNINGS).collect();
@@ -18,6 +19,44 @@ fn truncate_warnings(mut warnings: impl Iterator<Item = String>) -> Vec<String> 
         retained.push(format!("and {rest} more"));
     }
     retained
+}
+
+/// Returns a warning for each reason that the records at `name` give a secondary to reject the zone `apex`.
+fn rejection_warnings_at(tree: &Snapshot, apex: &DnsName, name: &DnsName) -> Vec<String> {
+    let sets = tree.sets(name);
+    let mut warnings = Vec::new();
+    if tree.has_dname(name) {
+        if tree.has_names_below(name) {
+            warnings.push(format!(
+                "the DNAME at `{name}` hides names below it, so Knot secondaries reject the zone; delete those \
+                 names or the DNAME"
+            ));
+        }
+        if name != apex && sets.iter().any(|set| set.rtype() == Rtype::NS) {
+            warnings.push(format!(
+                "`{name}` has both a DNAME and NS records, so Knot secondaries reject the zone; delete one of them"
+            ));
+        }
+    }
+    for set in &sets {
+        let count = set.rdatas().len();
+        if count > MAX_PORTABLE_SET_RECORDS {
+            let rtype = text::format_type(set.rtype());
+            warnings.push(format!(
+                "`{name}` has {count} {rtype} records, so BIND secondaries reject the zone; keep at most \
+                 {MAX_PORTABLE_SET_RECORDS}, or raise their `max-records-per-type`"
+            ));
+        }
+    }
+    warnings
+}
+
+/// Returns warnings about the records at or below `apex` for which a secondary rejects the zone.
+fn rejection_warnings(tree: &Snapshot, apex: &DnsName) -> impl Iterator<Item = String> {
+    tree.transfer_hazards()
+        .filter(move |name| name.is_within(apex))
+        .take(MAX_CHECKED_NAMES)
+        .flat_map(move |name| rejection_warnings_at(tree, apex, name))
 }
 
 impl App {
@@ -94,7 +133,7 @@ impl App {
         let aliases = zone
             .tree()
             .aliases()
-            .take(MAX_CHECKED_ALIASES)
+            .take(MAX_CHECKED_NAMES)
             .filter(has_addresses);
         let alias_warnings = aliases.map(|name| {
             format!(
@@ -103,7 +142,14 @@ impl App {
         });
         let below = self.zones_below(name, Some(zone));
         let hidden = self.hidden_record_warnings(below, zone.tree());
-        truncate_warnings(hidden.chain(alias_warnings))
+        let lacks_nameservers = !zone.is_private() && zone.get(name).set(Rtype::NS).is_none();
+        let nameserver_warning = lacks_nameservers.then(|| {
+            "the zone has no NS records, so BIND secondaries reject it; add its name servers".to_owned()
+        });
+        let rejections = nameserver_warning
+            .into_iter()
+            .chain(rejection_warnings(zone.tree(), name));
+        truncate_warnings(rejections.chain(hidden).chain(alias_warnings))
     }
 
     pub(super) fn secondary_warnings(&self, zone: &SecondaryZone) -> Vec<String> {
@@ -115,6 +161,7 @@ impl App {
         });
         let below = self.zones_below(&zone.name, None);
         let hidden = self.hidden_record_warnings(below, zone.records.tree());
-        truncate_warnings(excluded.chain(hidden))
+        let rejections = rejection_warnings(zone.records.tree(), &zone.name);
+        truncate_warnings(excluded.chain(hidden).chain(rejections))
     }
 }
