@@ -195,11 +195,16 @@ impl TestCluster {
 
     /// Like [`TestCluster::new`], with `count` Chainfire members.
     pub fn with_members(count: usize) -> Option<Self> {
+        Self::in_trust_domain("hearth.internal", count)
+    }
+
+    /// Like [`TestCluster::with_members`], with certificates of `trust_domain`.
+    pub fn in_trust_domain(trust_domain: &str, count: usize) -> Option<Self> {
         if !installed("dig") {
             skip("dig is not installed (apt install bind9-dnsutils)");
             return None;
         }
-        let pki = Pki::new("hearth.internal");
+        let pki = Pki::new(trust_domain);
         let chainfire = Members::start(&pki, count);
         Some(Self {
             store: pki.client(chainfire.endpoints(), "operator/root"),
