@@ -411,9 +411,10 @@ impl Migrator<'_> {
             let mut needs = placement.clone();
             if reuses_replica {
                 needs.resources.disk_bytes = 0;
-                for volume in record.local_volumes() {
-                    pools::require(&mut needs, volume.pool.as_deref(), 0);
-                }
+            }
+            for volume in record.local_volumes() {
+                let bytes = if reuses_replica { 0 } else { volume.size_bytes };
+                pools::require(&mut needs, volume.pool.as_deref(), bytes);
             }
             let result = self
                 .nodes

@@ -15,6 +15,26 @@ async fn member_nodes(rest: &RestFixture, group: &str) -> Vec<Value> {
     members.iter().map(|member| member["node"].clone()).collect()
 }
 
+fn store_of(rest: &RestFixture) -> Store {
+    Store::new(
+        rest.cluster.store.clone(),
+        FailPoints::in_process(),
+        rest.cluster.tasks.clone(),
+    )
+}
+
+/// Records a replication that has had no run, because the simulated nodes do not replicate. Returns the VM.
+async fn replicate_a_to_node1(rest: &RestFixture) -> VmRecord {
+    let vms = store_of(rest).list_all::<VmRecord>(keys::VMS).await.unwrap();
+    let mut vms = vms.into_iter().map(|stored| stored.value);
+    let mut vm = vms.find(|vm| vm.name.as_str() == "a").unwrap();
+    let interval_s = 60;
+    vm.disks.replication = Some(Replication::new("node1".parse().unwrap(), interval_s).into());
+    let key = keys::vm(vm.project_id, vm.id);
+    rest.cluster.store.put(key, json!(vm).to_string()).await.unwrap();
+    vm
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_vm_moves_only_if_its_node_breaks_a_new_constraint() {
     let mut rest = start().await;
@@ -113,22 +133,7 @@ async fn a_new_selector_must_allow_the_failover_to_a_replica() {
         202 POST vms {"name": "a", "image": "tiny", "node_selector": {"rack": "node0"}}
         202 PATCH vms/a {"node_selector": {}}"#;
     play(&rest, script).await;
-    // The simulated nodes do not replicate.
-    let store = Store::new(
-        rest.cluster.store.clone(),
-        FailPoints::in_process(),
-        rest.cluster.tasks.clone(),
-    );
-    let mut vm = store
-        .list_all::<VmRecord>(keys::VMS)
-        .await
-        .unwrap()
-        .remove(0)
-        .value;
-    let interval_s = 60;
-    vm.disks.replication = Some(Replication::new("node1".parse().unwrap(), interval_s).into());
-    let key = keys::vm(vm.project_id, vm.id);
-    rest.cluster.store.put(key, json!(vm).to_string()).await.unwrap();
+    replicate_a_to_node1(&rest).await;
 
     let script = r#"
         412 PATCH vms/a {"node_selector": {"rack": "node0"}} => its node node1 lacks the label rack=node0
@@ -156,28 +161,29 @@ async fn a_migration_prefers_the_replica_and_takes_a_bandwidth_limit() {
     for node in &rest.nodes {
         node.state.lock().unwrap().migration_behavior = MigrationBehavior::Stall;
     }
-    let store = Store::new(
-        rest.cluster.store.clone(),
-        FailPoints::in_process(),
-        rest.cluster.tasks.clone(),
-    );
-    let vms = store.list_all::<VmRecord>(keys::VMS).await.unwrap();
-    let mut vm = vms
-        .into_iter()
-        .find(|vm| vm.value.name.as_str() == "a")
-        .unwrap()
-        .value;
-    let interval_s = 60;
-    vm.disks.replication = Some(Replication::new("node1".parse().unwrap(), interval_s).into());
-    let key = keys::vm(vm.project_id, vm.id);
-    rest.cluster.store.put(key, json!(vm).to_string()).await.unwrap();
+    let vm = replicate_a_to_node1(&rest).await;
 
     rest.send(r#"202 POST vms/a/migrate {"bytes_per_second": 16777216}"#)
         .await
         .unwrap();
-    let stored = store.vm(vm.project_id, vm.id).await.unwrap().unwrap();
+    let stored = store_of(&rest).vm(vm.project_id, vm.id).await.unwrap().unwrap();
     let migration = stored.record.value.migration.unwrap();
     assert_eq!(migration.to.as_str(), "node1");
     assert_eq!(migration.max_bytes_per_second, Some(16 << 20));
     assert!(migration.reversed_replica.is_some());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_copy_beside_the_replica_needs_room_for_the_volumes() {
+    let mut rest = start().await;
+    // Each node has room for one of these disks.
+    let disks = json!([{"size_bytes": 60_u64 << 30}]);
+    let create =
+        |name| format!(r#"202 POST vms {{"name": "{name}", "image": "tiny", "data_disks": {disks}}}"#);
+    play(&rest, &create("a")).await;
+    rest.add_node(FULL_NODE).await;
+    play(&rest, &create("b")).await;
+    replicate_a_to_node1(&rest).await;
+    let refusal = rest.send(r#"429 POST vms/a/migrate {"to": "node1"}"#).await.unwrap();
+    assert!(refusal.to_string().contains("disk"), "{refusal}");
 }
