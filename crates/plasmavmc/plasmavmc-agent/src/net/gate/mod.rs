@@ -21,7 +21,6 @@
 //! An agent without rate limits leaves both the filters and the gate's tables in place.
 
 mod blackhole;
-#[expect(unsafe_code, reason = "`bpf` has no wrapper in nix")]
 mod bpf;
 
 use std::collections::BTreeSet;
