@@ -3,14 +3,15 @@
 //!
 //! The node runs Chainfire (the store), Aegis (the identity service) and FlashDNS.
 //!
-//! Covers: flashdns-server, flashdns-nameserver, flashdns-core, flashdns-client, flashdns-ecdsa, hearth-node,
-//! hearth::dns, hearth::config
+//! Covers: flashdns-server, flashdns-nameserver, flashdns-core, flashdns-client, flashdns-ecdsa, flashdns-xdp,
+//! hearth-bpf, hearth-node, hearth::dns, hearth::config
 
 mod dns_addresses;
 mod dns_import;
 mod dns_proxy;
 mod dns_server_import;
 mod dns_typed;
+mod dns_xdp;
 
 use std::fs;
 
@@ -55,6 +56,7 @@ fn a_dns_only_node_serves_a_zone_and_is_reconfigured_live() -> Result<()> {
             let aegis_pid = platform.pid("aegis")?;
             check_primary_zone(platform).context("a primary zone")?;
 
+            dns_xdp::check_status_names_the_path(platform).context("AF_XDP")?;
             check_setting_change(platform, aegis_pid)?;
             check_role_change(platform)
         },
