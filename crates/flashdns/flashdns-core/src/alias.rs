@@ -143,7 +143,7 @@ impl<'a> Responder<'_, 'a> {
         self.viewer.guest
     }
 
-    /// Switches to the tree that has the target of an ALIAS. `alias_tree` is the tree of the ALIAS itself.
+    /// Switches to the tree that has the target of an ALIAS. `alias_tree` is the version that has the ALIAS.
     ///
     /// A target in the ALIAS's own zone is looked up there. Any other target is looked up only in approved
     /// zones. Otherwise any tenant could capture the target by creating a zone of that name.
@@ -157,7 +157,7 @@ impl<'a> Responder<'_, 'a> {
     ) -> Result<(), AnswerError> {
         let is_ds_query = false;
         let visible_zone = self.main.own_tree_zone_for(target, is_ds_query, self.viewer);
-        let is_in_own_zone = visible_zone.is_some_and(|zone| std::ptr::eq(&zone.tree, alias_tree));
+        let is_in_own_zone = visible_zone.is_some_and(|zone| std::ptr::eq(&zone.tree, self.chosen_tree));
         let primary_zone = if is_in_own_zone {
             visible_zone
         } else {
@@ -173,7 +173,7 @@ impl<'a> Responder<'_, 'a> {
                 return Err(AnswerError::Prohibited);
             }
             // A primary zone is visible as a whole, so its names are not filtered for a guest.
-            self.snapshot = &zone.tree;
+            self.snapshot = if is_in_own_zone { alias_tree } else { &zone.tree };
             self.guest = None;
         } else {
             self.snapshot = self.main;

@@ -202,18 +202,24 @@ pub fn answer_with_context(
     let primary = snapshot.own_tree_zone_for(question.name, is_ds_query, viewer);
     let tree = primary.map_or(snapshot, |zone| &zone.tree);
 
-    // Only a DNSSEC query needs the tree's precomputed signatures.
+    // Only a DNSSEC query needs the tree's precomputed signatures, which may be those of an earlier version.
     let dnssec_ok = edns.is_some_and(|edns| edns.dnssec_ok);
-    let rendered = match &tree.rendered {
-        Some(cache) if dnssec_ok => Some(cache.load()),
+    let needs_signatures = dnssec_ok || matches!(question.rtype, Rtype::RRSIG | Rtype::NSEC);
+    let render_cache = match &tree.rendered {
+        Some(cache) if needs_signatures => Some(cache.load()),
         _ => None,
+    };
+    let (version, rendered) = match &render_cache {
+        Some(cached) => tree.signed_version(cached, context.now_s),
+        None => (tree, &[][..]),
     };
 
     let mut responder = Responder {
         main: snapshot,
         viewer,
-        snapshot: tree,
-        rendered: rendered.as_ref().map_or(&[], |zones| zones),
+        chosen_tree: tree,
+        snapshot: version,
+        rendered,
         expanded: Vec::new(),
         proved: Vec::new(),
         question,
@@ -299,6 +305,8 @@ pub(crate) struct Responder<'o, 'a> {
     /// The client, as far as it decides which primary zones are visible.
     pub(crate) viewer: Viewer<'a>,
     /// The tree that answers the query: the main tree or a primary zone's.
+    pub(crate) chosen_tree: &'a Snapshot,
+    /// The version of that tree from which names are read.
     pub(crate) snapshot: &'a Snapshot,
     /// The precomputed signatures of that tree's zones.
     pub(crate) rendered: &'a [RenderedZone],
@@ -419,7 +427,7 @@ impl<'a> Responder<'_, 'a> {
 
     /// Explains why the current tree has no zone for the query name.
     fn missing_zone_error(&self) -> ExtendedError {
-        if !std::ptr::eq(self.snapshot, self.main) {
+        if !std::ptr::eq(self.chosen_tree, self.main) {
             // The tree was chosen by its apex, and only a secondary zone's tree can lack that.
             ExtendedError::ZoneExpired
         } else if self.main.names() == 0 {
@@ -490,7 +498,7 @@ impl<'a> Responder<'_, 'a> {
     fn leaves_tree(&self, name: &[u8]) -> bool {
         let is_ds_query = false;
         let primary = self.main.own_tree_zone_for(name, is_ds_query, self.viewer);
-        !std::ptr::eq(primary.map_or(self.main, |zone| &zone.tree), self.snapshot)
+        !std::ptr::eq(primary.map_or(self.main, |zone| &zone.tree), self.chosen_tree)
     }
 
     /// Looks up `name` in the current tree. Returns `None` if no zone contains it.

@@ -348,6 +348,12 @@ impl<'a> Responder<'_, 'a> {
         let zone = self.signed_zone(step)?;
         match self.question.rtype {
             Rtype::NSEC if !matches!(zone.denial(), Denial::Nsec3(_)) => {
+                if let Some((_, signed_rows)) = self.denial_chain(Signing::Online(zone)) {
+                    // An empty non-terminal has no record in the chain, and gets NODATA.
+                    let nsec = signed_rows.node(node.name())?.set(Rtype::NSEC)?;
+                    let signing = self.signature_source(step);
+                    return Some(self.put_set(Section::Answer, step.name, nsec, signing));
+                }
                 // This answer denies nothing. Naming NSEC, which is not an address type, makes an ALIAS count
                 // as both A and AAAA.
                 let types = nsec_types_for_step(step, node, Rtype::NSEC);
@@ -362,13 +368,16 @@ impl<'a> Responder<'_, 'a> {
         }
     }
 
-    /// Signs `set`, and writes only the signatures into the answer section.
+    /// Writes only the signatures of `set` into the answer section.
     fn answer_with_signatures(
         &mut self,
         step: &ChainStep<'a>,
         set: Set<'a>,
-        zone: &Zone,
+        zone: &'a Zone,
     ) -> Result<(), AnswerError> {
+        if let Some(signed_node) = self.precomputed_for_set(zone, Section::Answer, step.name, set) {
+            return self.put_signatures_of(Section::Answer, step.name, signed_node, set.rtype, set.ttl_s);
+        }
         let signatures = self.online_signatures(zone, step.name, set.rtype, set.ttl_s, set.rdatas())?;
         self.put_signatures(Section::Answer, step.name, set.ttl_s, &signatures)
     }

@@ -12,6 +12,7 @@ use crate::{
     Catalog, ExternalTarget, QueryContext, RrSet, Rtype, Transport, answer_with_context,
     dnssec::{Denial, RESIGN_PERIOD_S, Signer, ZoneKey, keys, nsec3, stable_hash},
     journal::Rr,
+    primary::{Audience, OwnTreeZone, OwnTreeZones},
     rr::{RRSIG_EXPIRATION_OFFSET, RRSIG_INCEPTION_OFFSET},
     text,
     wire::u32_at,
@@ -223,14 +224,23 @@ proptest! {
 }
 
 /// Sends a DNSSEC query for A records, and checks that the reply has at least two records.
-fn query(tree: &Snapshot, owner: &str, now_s: u64) {
+fn query(tree: &Snapshot, owner: &str, now_s: u64) -> Vec<u8> {
+    let reply = query_type(tree, owner, Rtype::A, now_s);
+    let answer_count = reply[7];
+    let authority_count = reply[9];
+    assert!(answer_count + authority_count >= 2, "{owner}: {reply:?}");
+    reply
+}
+
+fn query_type(tree: &Snapshot, owner: &str, rtype: Rtype, now_s: u64) -> Vec<u8> {
     let opt_with_do_bit = [0, 0, 41, 16, 0, 0, 0, 0x80, 0, 0, 0];
     let header_with_question_and_opt = [0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 1];
-    let type_a_class_in = [0, 1, 0, 1];
+    let class_in = [0, 1];
     let query = [
         &header_with_question_and_opt,
         name(owner).wire(),
-        &type_a_class_in,
+        &rtype.0.to_be_bytes(),
+        &class_in,
         &opt_with_do_bit,
     ]
     .concat();
@@ -248,9 +258,7 @@ fn query(tree: &Snapshot, owner: &str, now_s: u64) {
     };
     let mut reply = Vec::new();
     answer_with_context(tree, &query, &context, &mut reply);
-    let answer_count = reply[7];
-    let authority_count = reply[9];
-    assert!(answer_count + authority_count >= 2, "{owner}: {reply:?}");
+    reply
 }
 
 #[test]
@@ -270,20 +278,22 @@ fn queries_sign_online_only_without_a_valid_cached_signature() {
         signer.take_counts(); // Resets the counts.
         for owner in ["h7.z", "z", "missing.z", "a.w.z", "w.z", "a.cut.z"] {
             query(&catalog.snapshot(1), owner, KEYS_CREATED_S);
+            for rtype in [Rtype::NSEC, Rtype::RRSIG, Rtype::ANY, Rtype::DS, Rtype::DNSKEY] {
+                query_type(&catalog.snapshot(1), owner, rtype, KEYS_CREATED_S);
+            }
         }
         axfr_records(&catalog.snapshot(1));
         let counts = signer.take_counts();
         assert_eq!(counts.online, 0);
         assert_eq!(counts.deterministic, 0);
 
-        // A change makes that name's signature and the denial chain stale. Other signatures last until
-        // expiry.
+        // A change costs no signature either. Only expired signatures are replaced for the query.
         catalog.set_records(&name("h7.z"), sets("60 A 192.0.2.2"));
         let expired_s = KEYS_CREATED_S + 2 * EXPIRE_S;
         for (owner, now_s, is_online) in [
             ("h8.z", KEYS_CREATED_S, false),
-            ("h7.z", KEYS_CREATED_S, true),
-            ("missing.z", KEYS_CREATED_S, true),
+            ("h7.z", KEYS_CREATED_S, false),
+            ("missing.z", KEYS_CREATED_S, false),
             ("h8.z", expired_s, true),
         ] {
             query(&catalog.snapshot(2), owner, now_s);
@@ -293,6 +303,107 @@ fn queries_sign_online_only_without_a_valid_cached_signature() {
         // Catching up signs only the few sets that the change affects, not all 3000 names.
         catalog.snapshot(2).sign_ahead(NO_MEMORY_LIMIT, &never_pause);
         assert!(signer.take_counts().deterministic < 10);
+    }
+}
+
+/// The names of [`zone_with_hosts`] whose answers depend on the address of `h7.z`, and a missing one.
+const QUERIED_NAMES: [&str; 4] = ["h7.z", "cname.z", "alias.z", "missing.z"];
+
+fn zone_with_hosts(denial: Option<Denial>, signer: Arc<CountingSigner>, address: &str) -> Catalog {
+    let mut catalog = zone(denial, signer);
+    catalog.set_records(&name("cname.z"), sets("60 CNAME h7.z."));
+    catalog.set_records(&name("alias.z"), sets("60 ALIAS h7.z."));
+    set_hosts(&mut catalog, address);
+    catalog
+}
+
+fn set_hosts(catalog: &mut Catalog, address: &str) {
+    for n in 0..50 {
+        catalog.set_records(&name(&format!("h{n}.z")), sets(&format!("60 A {address}")));
+    }
+}
+
+/// Returns the replies for [`QUERIED_NAMES`] of a server that has `tree` as a primary zone.
+fn replies(tree: &Snapshot) -> [Vec<u8>; 4] {
+    let zone = OwnTreeZone {
+        apex: name("z"),
+        owner: name("owner"),
+        audience: Audience::Everyone,
+        view: None,
+        allow_query: None,
+        tree: tree.clone(),
+    };
+    let mut zones = OwnTreeZones::default();
+    zones.set(&name("z"), vec![Arc::new(zone)]);
+    let main_tree = Snapshot::small().with_own_tree_zones(Arc::new(zones));
+    QUERIED_NAMES.map(|owner| query(&main_tree, owner, KEYS_CREATED_S))
+}
+
+#[test]
+fn the_last_complete_version_is_served_until_the_next_is_signed() {
+    for denial in denial_modes() {
+        let signer = Arc::new(CountingSigner::default());
+        let mut catalog = zone_with_hosts(denial.clone(), signer.clone(), "192.0.2.1");
+        catalog.snapshot(1).sign_ahead(NO_MEMORY_LIMIT, &never_pause);
+        let old_replies = replies(&catalog.snapshot(1));
+
+        set_hosts(&mut catalog, "192.0.2.2");
+        let changed = catalog.snapshot(2);
+        loop {
+            assert_eq!(replies(&changed), old_replies);
+            assert_eq!(changed.signed_serial(KEYS_CREATED_S), 1);
+            if changed
+                .sign_ahead(NO_MEMORY_LIMIT, &pause_at_once)
+                .has_just_finished
+            {
+                break;
+            }
+        }
+        let fresh = zone_with_hosts(denial, Arc::default(), "192.0.2.2").snapshot(2);
+        fresh.sign_ahead(NO_MEMORY_LIMIT, &never_pause);
+        assert_eq!(replies(&changed), replies(&fresh));
+        assert_eq!(signer.take_counts().online, 0);
+
+        // A version that cannot be signed within the memory limit is served all the same.
+        set_hosts(&mut catalog, "192.0.2.3");
+        let too_large = catalog.snapshot(3);
+        let max_bytes = too_large.sign_ahead(NO_MEMORY_LIMIT, &pause_at_once).bytes - 1;
+        assert!(too_large.sign_ahead(max_bytes, &pause_at_once).is_full);
+        assert_eq!(too_large.signed_serial(KEYS_CREATED_S), 3);
+    }
+}
+
+#[test]
+fn saved_signatures_are_used_only_for_the_same_records_and_parameters() {
+    let saved_zones = denial_modes().map(|denial| {
+        let tree = zone_with_hosts(denial, Arc::default(), "192.0.2.1").snapshot(1);
+        tree.sign_ahead(NO_MEMORY_LIMIT, &never_pause);
+        tree.save_signatures().unwrap()
+    });
+    let [nsec, nsec3] = denial_modes();
+    let [saved_nsec, saved_nsec3] = &saved_zones;
+    let next_day = RenderInputs {
+        time_s: KEYS_CREATED_S + RESIGN_PERIOD_S,
+        ..RenderInputs::default()
+    };
+    // The zone has about 110 signatures, half of which cover addresses.
+    for (denial, saved, address, inputs, expected_signatures) in [
+        (&nsec, saved_nsec, "192.0.2.1", None, 0..=0),
+        (&nsec3, saved_nsec3, "192.0.2.1", None, 0..=0),
+        (&nsec, saved_nsec, "192.0.2.2", None, 51..=51),
+        (&nsec, saved_nsec, "192.0.2.1", Some(next_day), 1..=30),
+        (&nsec3, saved_nsec, "192.0.2.1", None, 100..=120),
+    ] {
+        let signer = Arc::new(CountingSigner::default());
+        let mut catalog = zone_with_hosts(denial.clone(), signer.clone(), address);
+        catalog.set_inputs(inputs.unwrap_or_default());
+        let tree = catalog.snapshot(1);
+        tree.restore_signatures(saved);
+        assert_eq!(signer.take_counts().deterministic, 0);
+        tree.sign_ahead(NO_MEMORY_LIMIT, &never_pause);
+        let signatures = signer.take_counts().deterministic;
+        assert!(expected_signatures.contains(&signatures), "{signatures}");
+        assert_eq!(axfr_records(&tree), from_scratch(&tree));
     }
 }
 

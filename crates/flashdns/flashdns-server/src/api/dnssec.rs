@@ -752,6 +752,7 @@ impl App {
                 Ok(changes_served_data)
             };
             let updated = self.change_head(primary, NameGuard::Skip, &change).await?;
+            self.wait_until_signed(&updated).await;
             updated.head.dnssec.clone()
         } else {
             let change = |current| {

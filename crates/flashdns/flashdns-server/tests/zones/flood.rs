@@ -1,9 +1,9 @@
 //! Tests what queries for random names in a signed zone cost, and that other zones do not notice them.
 
-use std::net::UdpSocket;
+use std::{fs, net::UdpSocket, path::Path};
 
 use flashdns_core::Rtype;
-use serde_json::json;
+use serde_json::{Value, json};
 use test_env::wait;
 
 use super::{
@@ -49,12 +49,7 @@ async fn flood(fixture: &ZoneFixture) -> (u64, u64) {
     )
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn missing_names_in_a_new_zone_cost_no_signature() {
-    let Some(fixture) = ZoneFixture::new().await else {
-        return;
-    };
-    fixture.create_signed_zone(HOSTS, REAL_TIME).await;
+async fn wait_for_chain(fixture: &ZoneFixture) {
     // Only a denial from the chain names the next host.
     crate::common::dig_until(
         fixture.server.dns,
@@ -62,8 +57,67 @@ async fn missing_names_in_a_new_zone_cost_no_signature() {
         |reply| reply.text.contains("h8.signed"),
     )
     .await;
-    assert_eq!(flood(&fixture).await, (FLOOD_QUERIES as u64, 0));
+}
+
+/// Stops the server, calls `meanwhile` with the file of the zone's signatures, and starts the server again.
+async fn restart(mut fixture: ZoneFixture, meanwhile: impl FnOnce(&Path)) -> ZoneFixture {
     fixture.server.stop().await;
+    let files = fs::read_dir(fixture.config.service.data_dir.join("signatures")).unwrap();
+    let [file] = &files.map(|file| file.unwrap().path()).collect::<Vec<_>>()[..] else {
+        panic!("one zone has one file");
+    };
+    meanwhile(file);
+    let authorizer = Some(fixture.iam.authorizer());
+    fixture.server = fixture.env.serve_config(&fixture.config, authorizer).await;
+    fixture.server.wait_until_serving().await;
+    fixture
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_names_cost_no_signature_through_changes_and_restarts() {
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
+    fixture.create_signed_zone(HOSTS, REAL_TIME).await;
+    wait_for_chain(&fixture).await;
+    assert_eq!(flood(&fixture).await, (FLOOD_QUERIES as u64, 0));
+
+    // A validating resolver sees a change as soon as it is acknowledged.
+    for address in ["192.0.2.1", "192.0.2.2", "192.0.2.3"] {
+        let record = format!("h1.{ZONE} A {address}");
+        fixture.set_records("p-admin", ZONE, &[&record], 200).await;
+        let answer = fixture.send_query(&format!("h1.{ZONE} A +dnssec"));
+        assert!(answer.starts_with(address), "{answer}");
+    }
+
+    let signatures_made = async |fixture: &ZoneFixture| {
+        let metric = "flashdns_signatures_made_total";
+        fixture.server.metric(&fixture.env.pki, metric).await
+    };
+    let fixture = restart(fixture, |_| {}).await;
+    assert_eq!(flood(&fixture).await, (FLOOD_QUERIES as u64, 0));
+    assert_eq!(signatures_made(&fixture).await, 0);
+
+    // Damaged signatures are made again.
+    let flip_last_bit = |file: &Path| {
+        let mut bytes = fs::read(file).unwrap();
+        *bytes.last_mut().unwrap() ^= 1;
+        fs::write(file, bytes).unwrap();
+    };
+    let fixture = restart(fixture, flip_last_bit).await;
+    wait_for_chain(&fixture).await;
+    assert!(signatures_made(&fixture).await > 2 * HOSTS as u64);
+
+    let delete = format!("DELETE /v1/zones/{ZONE}?force=true");
+    fixture.call("p-admin", &delete, Value::Null, 204).await;
+    fixture.server.stop().await;
+    // A deletion that the signer has not seen before the stop is cleaned up at the next start.
+    let server = fixture
+        .env
+        .serve_config(&fixture.config, Some(fixture.iam.authorizer()));
+    server.await.stop().await;
+    let directory = fixture.config.service.data_dir.join("signatures");
+    assert_eq!(fs::read_dir(directory).unwrap().count(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]

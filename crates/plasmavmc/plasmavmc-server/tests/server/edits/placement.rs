@@ -184,6 +184,9 @@ async fn a_full_copy_beside_the_replica_needs_room_for_the_volumes() {
     rest.add_node(FULL_NODE).await;
     play(&rest, &create("b")).await;
     replicate_a_to_node1(&rest).await;
-    let refusal = rest.send(r#"429 POST vms/a/migrate {"to": "node1"}"#).await.unwrap();
+    let refusal = rest
+        .send(r#"429 POST vms/a/migrate {"to": "node1"}"#)
+        .await
+        .unwrap();
     assert!(refusal.to_string().contains("disk"), "{refusal}");
 }
