@@ -68,6 +68,7 @@ export const cases = [
     after: `${zone.after}; hearth dns zone delete all.test --force`,
     fields: {
       Notify: '',
+      'Allow queries from': '!192.0.2.7, 192.0.2.0/24',
       'Allow transfers from': '192.0.2.0/24, 198.51.100.0/24',
       'Allow updates from': '192.0.2.0/24',
       'Assigned to catalog': 'all.test',

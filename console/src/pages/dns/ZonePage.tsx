@@ -19,7 +19,7 @@ export function ZonePage() {
   });
   return (
     <DetailPage
-      title={id.replace(/@.*/, '')}
+      title={id.replace(/@.*:(.*)/, ' ($1)').replace(/@.*/, '')}
       parent={parent}
       query={query}
       badge={(zone) => <Badge>{typeOf(zone)}</Badge>}
@@ -53,6 +53,9 @@ function Settings({ zone: { project, serial, primary, copy, secondary } }: { zon
           ['Owner', project ? `Project ${project}` : 'The cluster'],
           ['Serial', serial],
           primary && ['Visibility', primary.visibility + (primary.approved ? ', approved' : '')],
+          !!primary?.view && ['View', `${primary.view}, priority ${primary.view_priority}`],
+          !!primary?.view && ['Clients of the view', <Chips items={primary.match_clients} />],
+          !!shared?.allow_query && ['Allow queries from', <Chips items={shared.allow_query} />],
           shared && ['Allow transfers from', <Chips items={shared.allow_transfer} />],
           shared && ['Transfer keys', <Chips items={shared.transfer_keys} />],
           shared && [

@@ -4,7 +4,7 @@ import { Badge, Button, LABELS_COLUMN, Link, Page, Table, Tabs, useProject } fro
 import { labelActions, openForm, projectPath, zonesQuery } from '../shared';
 import { zoneActions } from './actions';
 import { TsigKeys } from './TsigKeys';
-import { apexOf, idOf, scopeOf, typeOf } from './zone';
+import { idOf, titleOf, scopeOf, typeOf } from './zone';
 import { CreateZone } from './zoneForms';
 
 export function Zones() {
@@ -46,8 +46,8 @@ export function Zones() {
                 columns={[
                   {
                     header: 'Zone',
-                    value: apexOf,
-                    cell: (zone) => <Link to={projectPath(project, 'dns', idOf(zone))}>{apexOf(zone)}</Link>,
+                    value: titleOf,
+                    cell: (zone) => <Link to={projectPath(project, 'dns', idOf(zone))}>{titleOf(zone)}</Link>,
                   },
                   { header: 'Type', filter: true, value: typeOf },
                   { header: 'Owner', secondary: true, value: (zone) => (zone.project ? 'project' : 'cluster') },

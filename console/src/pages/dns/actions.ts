@@ -5,14 +5,14 @@ import { plural } from '../../lib/format';
 import { downloadFile, editCurrent, openConfirm, openForm } from '../shared';
 import { ImportZone } from './ImportZone';
 import { PromoteZone } from './keyImport';
-import { apexOf, idOf, scopeOf, typeOf, zoneParams, type Zone } from './zone';
+import { apexOf, idOf, scopeOf, titleOf, typeOf, zoneParams, type Zone } from './zone';
 import { editZone } from './zoneForms';
 
 export function zoneActions(zone: Zone, onDeleted?: () => void): Actions {
   const [name, type, scope, params] = [apexOf(zone), typeOf(zone), scopeOf(zone), zoneParams(zone)];
   const remove = () =>
     openConfirm({
-      title: `Delete zone ${name}`,
+      title: `Delete zone ${titleOf(zone)}`,
       submitLabel: 'Delete zone',
       loses: zone.primary
         ? [
@@ -25,7 +25,7 @@ export function zoneActions(zone: Zone, onDeleted?: () => void): Actions {
       cli: cli('dns', 'zone', 'delete', idOf(zone), '--force'),
       async onSubmit() {
         await dns.DELETE('/v1/zones/{zone}', { params });
-        toast.success(`Deleted zone ${name}`);
+        toast.success(`Deleted zone ${titleOf(zone)}`);
         onDeleted?.();
       },
     });

@@ -11,6 +11,9 @@ export const apexOf = (zone: Zone) => zone.name.replace(/\.$/, '');
 /** What selects the zone in paths and commands. */
 export const idOf = (zone: Zone) => (zone.id ?? zone.name).replace(/\.(?=@|$)/, '');
 
+/** The name, and the view that tells it from the zone's other versions. */
+export const titleOf = (zone: Zone) => apexOf(zone) + (zone.primary?.view ? ` (${zone.primary.view})` : '');
+
 export const zoneParams = (zone: Zone) => ({ path: { zone: idOf(zone) } });
 
 /** Where permissions on the zone are checked. */

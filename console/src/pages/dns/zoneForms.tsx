@@ -3,7 +3,7 @@ import { ifMatch } from '../../api/versions';
 import { Checkbox, FormDialog, RadioGroup, TextField, useCan, useForm, useGo } from '../../kit';
 import { cli, flag, terraform } from '../../lib/command';
 import { openSettings, projectPath, useSettings, words, type Closable, type Settings } from '../shared';
-import { apexOf, idOf, zoneParams, type Zone } from './zone';
+import { idOf, titleOf, zoneParams, type Zone } from './zone';
 
 const VISIBILITIES: Record<Dns['Visibility'], string> = {
   public: 'The project’s VMs and authoritative queries get answers.',
@@ -38,7 +38,23 @@ const CATALOGS: Settings<Pick<Dns['ZoneUpdate'], 'producer' | 'member_of'>> = {
   member_of: { label: 'Assigned to catalog', placeholder: 'None', narrow: true, advanced },
 };
 
-const TRANSFERS: Settings<Dns['ZoneUpdate']> = {
+const MATCH_LIST_HINT = 'Networks in order. The first match decides, and a leading ! denies.';
+
+const VIEW: Settings<Pick<Dns['ZoneUpdate'], 'view' | 'match_clients' | 'view_priority'>> = {
+  view: { label: 'View', placeholder: 'None', hint: 'Makes this a version of the zone for some clients.', advanced },
+  match_clients: { label: 'Clients of the view', kind: 'list', required: 'once-set', hint: MATCH_LIST_HINT, advanced },
+  view_priority: {
+    label: 'Priority of the view',
+    kind: 'number',
+    required: 'once-set',
+    placeholder: '100',
+    hint: 'The lowest is tried first.',
+    advanced,
+  },
+};
+
+const ACCESS: Settings<Dns['ZoneUpdate']> = {
+  allow_query: { label: 'Allow queries from', kind: 'list', placeholder: 'Any network', hint: MATCH_LIST_HINT },
   allow_transfer: {
     label: 'Allow transfers from',
     kind: 'list',
@@ -70,17 +86,12 @@ export function CreateZone({ project, onClose }: { project: string } & Closable)
   const { visibility, key } = values;
   const [name, nameservers, primaries] = [values.name.trim(), words(values.nameservers), words(values.primaries)];
   const isPrimary = values.type === 'primary';
-  const catalogs = useSettings(CATALOGS);
+  const extras = useSettings({ ...VIEW, ...CATALOGS });
   const body = isPrimary
-    ? { name, project, nameservers, options: { visibility, ...catalogs.values } }
+    ? { name, project, nameservers, options: { visibility, ...extras.values } }
     : { name, primaries, key: key || undefined, catalog: values.catalog };
   const options = isPrimary
-    ? [
-        flag('visibility', visibility),
-        flag('nameservers', nameservers.join()),
-        catalogs.flags,
-        flag('project', project),
-      ]
+    ? [flag('visibility', visibility), flag('nameservers', nameservers.join()), extras.flags, flag('project', project)]
     : [flag('primaries', primaries.join()), flag('key', key), flag('catalog', values.catalog)];
   return (
     <FormDialog
@@ -90,7 +101,7 @@ export function CreateZone({ project, onClose }: { project: string } & Closable)
       cli={cli('dns', 'zone', 'create', name, options)}
       terraform={
         isPrimary
-          ? terraform('hearth_dns_zone', name, { project, name, visibility, nameservers, ...catalogs.values })
+          ? terraform('hearth_dns_zone', name, { project, name, visibility, nameservers, ...extras.values })
           : undefined
       }
       onSubmit={async () => go(projectPath(project, 'dns', idOf(await unwrap(dns.POST('/v1/zones', { body })))))}
@@ -118,7 +129,7 @@ export function CreateZone({ project, onClose }: { project: string } & Closable)
             hint="Host names for the NS records, separated by commas."
             {...bind('nameservers')}
           />
-          {catalogs.fields}
+          {extras.fields}
         </>
       ) : (
         <>
@@ -133,7 +144,7 @@ export function CreateZone({ project, onClose }: { project: string } & Closable)
 
 export const editZone = (zone: Zone) =>
   openSettings<Dns['ZoneUpdate']>({
-    title: `Settings of ${apexOf(zone)}`,
+    title: `Settings of ${titleOf(zone)}`,
     submitLabel: 'Save',
     isEdit: true,
     settings: zone.primary
@@ -149,7 +160,7 @@ export const editZone = (zone: Zone) =>
             kind: 'checkbox',
             hint: 'Nodes that resolve through FlashDNS also see it. For cluster administrators.',
           },
-          ...TRANSFERS,
+          ...ACCESS,
           update_keys: {
             label: 'Update keys',
             kind: 'list',
@@ -165,12 +176,13 @@ export const editZone = (zone: Zone) =>
             advanced,
           },
           ...(zone.primary.producer ? { producer: CATALOGS.producer } : { member_of: CATALOGS.member_of }),
+          ...(zone.primary.view && { match_clients: VIEW.match_clients, view_priority: VIEW.view_priority }),
           serial: { label: 'Raise the serial to', kind: 'number', placeholder: String(zone.serial), advanced },
         }
       : {
           primaries: { label: 'Primary servers', kind: 'list', required: true },
           key: { label: 'TSIG key', hint: KEY_HINT },
-          ...TRANSFERS,
+          ...ACCESS,
         },
     initial: zone.primary ?? { ...zone.copy, ...zone.secondary },
     cli: ({ changeFlags }) => cli('dns', 'zone', 'update', idOf(zone), changeFlags),
