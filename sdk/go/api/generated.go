@@ -1592,6 +1592,10 @@ type PrimaryDetails struct {
 	AllowUpdate       []string `json:"allow_update,omitzero"`
 	Producer          *string  `json:"producer,omitzero"`
 	MemberOf          *string  `json:"member_of,omitzero"`
+	AllowQuery        []string `json:"allow_query,omitzero"`
+	View              *string  `json:"view,omitzero"`
+	MatchClients      []string `json:"match_clients,omitzero"`
+	ViewPriority      *int64   `json:"view_priority,omitzero"`
 }
 
 type Record struct {
@@ -1658,6 +1662,10 @@ type ZoneUpdate struct {
 	Producer          *string            `json:"producer,omitzero"`
 	MemberOf          *string            `json:"member_of,omitzero"`
 	Labels            map[string]*string `json:"labels,omitzero"`
+	AllowQuery        []string           `json:"allow_query,omitzero"`
+	View              *string            `json:"view,omitzero"`
+	MatchClients      []string           `json:"match_clients,omitzero"`
+	ViewPriority      *int64             `json:"view_priority,omitzero"`
 }
 
 // CreateDatabase calls POST /v1/databases.

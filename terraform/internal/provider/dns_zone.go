@@ -20,7 +20,7 @@ import (
 var dnsZones = &kind[dnsZone, *dnsZone]{
 	name: "dns_zone", description: "A primary DNS zone.", lookup: []string{"project", "name"}, writeOnly: []string{"dnssec_algorithm"},
 	attributes: attributes{
-		"id":             computed("What selects the zone: its name, or `NAME@PROJECT` for a private zone.", stableUnlessPrivacyChanges),
+		"id":             computed("What selects the zone: its name, `NAME@PROJECT` for a private zone, or `NAME@PROJECT:VIEW`.", stableUnlessPrivacyChanges),
 		"labels":         labelsAttribute,
 		"project":        projectAttribute,
 		"name":           text(required, "Domain name.", equivalent(plainDomain), replaces),
@@ -39,6 +39,11 @@ var dnsZones = &kind[dnsZone, *dnsZone]{
 		"allow_update":       textSet(chosen, "Networks that dynamic updates must come from. Empty allows any."),
 		"producer":           oneOf(text(chosen, "Make a new zone a catalog of these zones."), "project", "assigned"),
 		"member_of":          text(chosen, "The catalog zone that it is assigned to. Empty removes the assignment.", equivalent(plainDomain)),
+
+		"allow_query":   textList(chosen, "Networks that may query the zone. The first match decides, and a leading `!` denies. Empty allows any."),
+		"view":          requiring(text(optional, "Makes it the version of the zone for the clients in `match_clients`.", replaces), "match_clients"),
+		"match_clients": textList(optional, "Networks of the view's clients, in the form of `allow_query`."),
+		"view_priority": number(chosen, "The view with the lowest number is tried first. Default: 100."),
 	},
 }
 
@@ -78,6 +83,11 @@ type dnsZone struct {
 	AllowUpdate       []string `tfsdk:"allow_update"`
 	Producer          *string  `tfsdk:"producer"`
 	MemberOf          *string  `tfsdk:"member_of"`
+
+	AllowQuery   []string `tfsdk:"allow_query"`
+	View         *string  `tfsdk:"view"`
+	MatchClients []string `tfsdk:"match_clients"`
+	ViewPriority *int64   `tfsdk:"view_priority"`
 }
 
 // plainDomain is a domain name or a zone's ID in lower case, without the name's trailing dot.
@@ -102,6 +112,9 @@ func (z *dnsZone) locate(id string) error {
 }
 
 func (z *dnsZone) predictID(s *session) string {
+	if z.View != nil {
+		return plainDomain(z.Name) + "@" + s.project(&z.Project) + ":" + *z.View
+	}
 	if z.Visibility == "private" {
 		return plainDomain(z.Name) + "@" + s.project(&z.Project)
 	}
@@ -115,6 +128,8 @@ func (z *dnsZone) options(old *dnsZone) api.ZoneUpdate {
 		UpdateKeys: changedList(z.UpdateKeys, old.UpdateKeys), AllowUpdate: changedList(z.AllowUpdate, old.AllowUpdate),
 		Producer: changed(z.Producer, old.Producer), MemberOf: changedFromZero(z.MemberOf, old.MemberOf),
 		NotifyNameservers: changedFromZero(z.NotifyNameservers, old.NotifyNameservers), Labels: z.labelPatch(old.labelled),
+		AllowQuery: changedList(z.AllowQuery, old.AllowQuery), MatchClients: changedList(z.MatchClients, old.MatchClients),
+		View: changed(z.View, old.View), ViewPriority: changed(z.ViewPriority, old.ViewPriority),
 	}
 }
 
@@ -138,6 +153,9 @@ func (z *dnsZone) create(ctx context.Context, s *session) error {
 func (z *dnsZone) find(ctx context.Context, s *session) (*api.Zone, error) {
 	if z.ID != nil {
 		return s.exactZone(ctx, *z.ID)
+	}
+	if z.View != nil {
+		return s.exactZone(ctx, z.predictID(s))
 	}
 	private := plainDomain(z.Name) + "@" + s.project(&z.Project)
 	if z.Visibility == "private" {
@@ -169,6 +187,8 @@ func (z *dnsZone) read(ctx context.Context, s *session) error {
 	z.Notify, z.NotifyKey = nonEmpty(primary.Notify), primary.NotifyKey
 	z.UpdateKeys, z.AllowUpdate, z.NotifyNameservers = orEmpty(primary.UpdateKeys), orEmpty(primary.AllowUpdate), ptr(value(primary.NotifyNameservers))
 	z.Producer, z.MemberOf = primary.Producer, ptr(plainDomain(value(primary.MemberOf)))
+	z.AllowQuery, z.MatchClients = orEmpty(primary.AllowQuery), nonEmpty(primary.MatchClients)
+	z.View, z.ViewPriority = primary.View, primary.ViewPriority
 	servers, err := s.GetRecordSet(ctx, id, found.Name, "NS")
 	if err != nil && !api.IsNotFound(err) {
 		return err

@@ -127,7 +127,7 @@ func (r *managed[M, P]) predictedID(ctx context.Context, s *session, change plan
 		return ""
 	}
 	identity := fields(r.encode(ctx, new(M), s.diagnostics))
-	for _, name := range []string{"project", "name", "visibility"} {
+	for _, name := range []string{"project", "name", "visibility", "view"} {
 		if configured, exists := fields(change.config)[name]; exists && !configured.IsKnown() {
 			return ""
 		} else if exists {
