@@ -469,10 +469,14 @@ impl<'a> Responder<'_, 'a> {
 
             let step_outcome = self.answer_step(&step);
             self.denies_name = matches!(step_outcome, StepOutcome::End(rcode::NXDOMAIN, _));
+            // The response to an NSEC query has an answer; see `put_missing_name`.
+            let allows_nxdomain = compact_ok && self.question.rtype != Rtype::NSEC;
             match step_outcome {
                 // RFC 9824, 3.1: a compact denial has the form of a NODATA proof, so the response code must
                 // be NOERROR.
-                StepOutcome::End(rcode::NXDOMAIN, result) if !compact_ok && self.denies_compactly(&step) => {
+                StepOutcome::End(rcode::NXDOMAIN, result)
+                    if !allows_nxdomain && self.denies_compactly(&step) =>
+                {
                     return (rcode::NOERROR, result);
                 }
                 StepOutcome::End(rcode, result) => return (rcode, result),
@@ -570,7 +574,7 @@ impl<'a> Responder<'_, 'a> {
         let node = match node {
             Some(node) => node,
             None if is_network => Node::empty(),
-            None => return StepOutcome::End(rcode::NXDOMAIN, self.put_negative_answer(step, None)),
+            None => return StepOutcome::End(rcode::NXDOMAIN, self.put_missing_name(step)),
         };
 
         // CNAMEs, generated DNSSEC records and ALIASes take precedence over a plain lookup.

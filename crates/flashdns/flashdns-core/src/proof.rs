@@ -23,6 +23,10 @@ const WHOLE_NAME: usize = 0;
 /// The SOA serial that tenants' VMs (guests) see. The real serial would reveal other tenants' activity.
 const GUEST_SERIAL: u32 = 1;
 
+/// The types in the NSEC record of a compact denial, which marks a missing name with the pseudo-type NXNAME
+/// (RFC 9824).
+const MISSING_NAME_TYPES: [u16; 3] = [Rtype::RRSIG.0, Rtype::NSEC.0, Rtype::NXNAME.0];
+
 /// The root name in wire format.
 const ROOT_NAME: &[u8] = &[0];
 
@@ -273,6 +277,26 @@ impl<'a> Responder<'_, 'a> {
         negative_ttl(soa.map_or(0, |soa| soa.ttl_s), data)
     }
 
+    /// Writes the records for a name that does not exist.
+    ///
+    /// A compact denial says that the name has an NSEC record, so it cannot also deny that type. The record is
+    /// then the answer.
+    pub(crate) fn put_missing_name(&mut self, step: &ChainStep<'a>) -> Result<(), AnswerError> {
+        if self.question.rtype == Rtype::NSEC
+            && self.denies_compactly(step)
+            && let Some(zone) = self.signed_zone(step)
+        {
+            return self.put_nsec(
+                Section::Answer,
+                step,
+                WHOLE_NAME,
+                MISSING_NAME_TYPES.to_vec(),
+                zone,
+            );
+        }
+        self.put_negative_answer(step, None)
+    }
+
     /// Proves that the name lacks the queried type, or that it does not exist if `node` is `None`.
     pub(crate) fn put_denial_proof(
         &mut self,
@@ -303,8 +327,7 @@ impl<'a> Responder<'_, 'a> {
                 if *zone.denial() != Denial::Compact {
                     return self.put_covering_proof(step, zone);
                 }
-                // A compact denial marks a missing name with the pseudo-type NXNAME (RFC 9824).
-                vec![Rtype::RRSIG.0, Rtype::NSEC.0, Rtype::NXNAME.0]
+                MISSING_NAME_TYPES.to_vec()
             }
         };
         self.put_nsec(Section::Authority, step, WHOLE_NAME, types, zone)

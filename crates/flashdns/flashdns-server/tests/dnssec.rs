@@ -219,6 +219,7 @@ fn check_verdicts_of_dnspython(fixture: &DnssecFixture, ds: &str) {
         ("@", "MX", "answer"),
         ("@", "DNSKEY", "answer"),
         ("@", "NSEC", "answer"),
+        ("missing", "NSEC", "answer"),
         ("@", "AAAA", "no type"),
         ("@", "DS", "no type"),
         ("@", "CDS", "no type"),

@@ -131,6 +131,9 @@ def check(server, port, zone, keys, now, name, rtype):
         if rrset.rdtype in (dns.rdatatype.A, dns.rdatatype.AAAA) and signed:
             verified(reply.additional, rrset, keys, now)
     if any(rrset.rdtype == rtype and rrset.name == at or rtype == dns.rdatatype.ANY for rrset in reply.answer):
+        # The NSEC record of a name that does not exist is an answer, so CO must not restore NXDOMAIN.
+        if rtype == dns.rdatatype.NSEC and ask(server, port, name, rtype, compact=True).rcode() != dns.rcode.NOERROR:
+            raise Bad("an answer with an error code")
         return prefix + "answer"
     if not reply.flags & dns.flags.AA or any(rrset.rdtype == dns.rdatatype.NS for rrset in reply.authority):
         return prefix + referral(reply, keys, now)
@@ -148,8 +151,8 @@ def check(server, port, zone, keys, now, name, rtype):
         raise Bad("not one SOA")
     verified(reply.authority, soa[0], keys, now)
     there = denial(reply, at, keys, now)
-    # A name that does not exist has these two all the same.
-    shown = there - {46, 47} if NXNAME in there else there
+    # A name that does not exist has an RRSIG all the same. Resolvers do not validate queries for that type.
+    shown = there - {46} if NXNAME in there else there
     if not {46, 47} <= there or int(rtype) in shown or 5 in there:
         raise Bad("the types at the name are %s" % there)
     compact = ask(server, port, name, rtype, compact=True)

@@ -519,6 +519,48 @@ async fn the_chain_is_served_until_it_is_turned_off_and_validates() {
     fixture.server.stop().await;
 }
 
+/// A compact denial (RFC 9824) gives a missing name an NSEC record, so a query for that type has an answer.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_nsec_record_of_a_missing_name_validates() {
+    if !has_dnssec_tools() {
+        return;
+    }
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
+    let hosts = 1;
+    let ds = fixture.create_signed_zone(hosts, REAL_TIME).await;
+    fixture
+        .call_dnssec("PUT", "/denial", json!({"mode": "compact"}), 200)
+        .await;
+
+    let max_ttl_s = 1;
+    let resolver = Unbound::start(
+        fixture.env.data.path(),
+        ZONE,
+        &ds,
+        &[fixture.server.dns],
+        max_ttl_s,
+    )
+    .await;
+    for (name, rtype, answers) in [
+        ("x.signed.example", Rtype::NSEC, 1),
+        ("y.signed.example", Rtype::A, 0),
+    ] {
+        let expected = Resolution {
+            rcode: NOERROR,
+            answers,
+            is_validated: true,
+        };
+        assert_eq!(resolver.send_query(name, rtype), expected, "{}", resolver.log());
+    }
+
+    // A client without DNSSEC gets no NSEC record, so it sees that the name is missing.
+    let response = fixture.server.dig(&["x.signed.example", "NSEC", "+norecurse"]);
+    assert_eq!(response.status, "NXDOMAIN");
+    fixture.server.stop().await;
+}
+
 /// Exports the zone's keys, and writes them to `dir` under the file names that BIND expects.
 async fn export_keys(fixture: &ZoneFixture, dir: &Path) {
     let export = fixture.call_dnssec("POST", "/export", Value::Null, 200).await;
