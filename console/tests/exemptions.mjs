@@ -78,6 +78,7 @@ export const EXEMPT = {
     'aegis * /v1/whoami/ssh-keys*',
   ],
   'a warm import, which reads the disks of a running VM on its own host': [`plasmavmc POST ${VM}/import/*`],
+  'for `hearth dns import-server`, which reads the old server’s files': ['flashdns POST /v1/zones/{zone}/migrate'],
   'protocols for other programs: OAuth, AuthZEN and the PowerDNS API': [
     'aegis GET /.well-known/*',
     'aegis GET /jwks.json',

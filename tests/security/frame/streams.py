@@ -47,6 +47,7 @@ UPLOADS = {
     "import_image": "PUT /v1/images/public-USER",
     "import_zone": f"PUT {ZONE}/file",
     "import_zone_files": f"POST {ZONE}/import",
+    "migrate_zone": f"POST {ZONE}/migrate",
     "put_release": "PUT /v1/releases/0123456789abcdef",
     "put_node_release": f"PUT /v1/machines/{NODE}/releases/0123456789abcdee",
     "set_logo": "PUT /v1/sign-in-settings/logo",

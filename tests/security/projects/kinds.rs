@@ -100,7 +100,7 @@ pub(super) const KINDS: &[ResourceKind] = &[
         name: "dns_zones",
         create: "dns zone create zone{n}.test --private",
         delete: Some("dns zone delete zone1.test@{project} --force"),
-        operations: "create_zone promote_zone import_zone_files powerdns_create_zone",
+        operations: "create_zone promote_zone import_zone_files migrate_zone powerdns_create_zone",
     },
     ResourceKind {
         name: "dns_names",

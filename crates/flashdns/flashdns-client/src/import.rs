@@ -13,7 +13,7 @@ use crate::DnsClient;
 /// Maximum total size of a zone file and the files that it includes.
 pub const MAX_IMPORT_BYTES: usize = 128 << 20;
 /// Longer than the default timeout, because importing a million records takes minutes on a busy cluster.
-const IMPORT_TIMEOUT: Duration = Duration::from_secs(900);
+pub(crate) const IMPORT_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Parameters for importing a zone file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -48,7 +48,7 @@ pub struct ImportNote {
     pub file: Option<String>,
     /// The line numbers, starting at 1. At most the first 1000 are listed.
     pub lines: Vec<usize>,
-    /// The total number of affected lines.
+    /// The total number of affected lines. 0 for a note about the whole zone.
     pub count: usize,
 }
 

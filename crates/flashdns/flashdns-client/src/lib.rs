@@ -2,7 +2,8 @@
 //!
 //! This crate does not interpret records, store or serve zones, or obtain tokens.
 //!
-//! Entry points: [`DnsClient`]; [`types`], [`zones`], [`records`], [`keys`], [`dnssec`], [`import`].
+//! Entry points: [`DnsClient`]; [`types`], [`zones`], [`records`], [`keys`], [`dnssec`], [`import`],
+//! [`migration`].
 //!
 //! Invariants: wire types only ever gain optional fields.
 
@@ -10,6 +11,7 @@ mod deprecated;
 pub mod dnssec;
 pub mod import;
 pub mod keys;
+pub mod migration;
 pub mod records;
 mod rest;
 mod tolerance;

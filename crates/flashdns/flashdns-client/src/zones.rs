@@ -137,6 +137,9 @@ pub struct PrimaryDetails {
     /// The `listed_only` TSIG keys that may update the zone.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub update_keys: Vec<String>,
+    /// Rules that limit TSIG keys to names and types, in the syntax of BIND's `update-policy`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub update_policy: Vec<String>,
     /// Networks that dynamic updates must come from. Default: any.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub allow_update: Vec<String>,
@@ -151,6 +154,12 @@ pub struct PrimaryDetails {
     /// The TSIG key that signs NOTIFY messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notify_key: Option<String>,
+    /// TSIG keys that may transfer the zone only from a network, each as `NETWORK=KEY`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub transfer_peer_keys: Vec<String>,
+    /// TSIG keys that sign the NOTIFY messages to a network in place of `notify_key`, each as `NETWORK=KEY`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notify_peer_keys: Vec<String>,
     /// Whether the servers in the zone's NS records get a NOTIFY too.
     #[serde(default)]
     pub notify_nameservers: bool,
@@ -187,6 +196,12 @@ pub struct SecondaryDetails {
     /// The TSIG key that signs NOTIFY messages.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notify_key: Option<String>,
+    /// TSIG keys that may transfer the zone only from a network, each as `NETWORK=KEY`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub transfer_peer_keys: Vec<String>,
+    /// TSIG keys that sign the NOTIFY messages to a network in place of `notify_key`, each as `NETWORK=KEY`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub notify_peer_keys: Vec<String>,
     /// Whether the servers in the zone's NS records get a NOTIFY too.
     pub notify_nameservers: bool,
 }
@@ -233,6 +248,15 @@ pub struct ZoneUpdate {
     /// Name of the TSIG key that signs NOTIFY messages. An empty string removes it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notify_key: Option<String>,
+    /// TSIG keys that may transfer the zone only from a network, such as `192.0.2.0/24=office`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 256)]
+    pub transfer_peer_keys: Option<Vec<String>>,
+    /// TSIG keys that sign the NOTIFY messages to a network in place of `notify_key`, such as `192.0.2.1=ns2`. The smallest
+    /// network decides. `NETWORK=` sends them unsigned.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 256)]
+    pub notify_peer_keys: Option<Vec<String>>,
     /// Also send NOTIFY to the servers in the zone's NS records, except the SOA's primary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub notify_nameservers: Option<bool>,
@@ -246,6 +270,10 @@ pub struct ZoneUpdate {
     /// Names of `listed_only` TSIG keys that may update the zone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub update_keys: Option<Vec<String>>,
+    /// Rules such as `grant certbot name _acme-challenge.example.com TXT`, as in BIND's `update-policy`. A key that they name may
+    /// change only what the first matching rule grants; a `listed_only` key need not be in `update_keys`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub update_policy: Option<Vec<String>>,
     /// Networks that dynamic updates must come from; they need a key as well. An empty list allows any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub allow_update: Option<Vec<String>>,

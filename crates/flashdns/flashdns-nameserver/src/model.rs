@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     match_list::{MatchRule, allowed_addresses},
     network::Network,
+    transfer::peer_keys::PeerKeyList,
 };
 
 /// A comment on a record set.
@@ -266,6 +267,7 @@ impl ZoneOptions {
             self.visibility,
             &self.notify,
             &self.notify_key,
+            self.peer_keys(PeerKeyList::Notify),
             [PRODUCER, MEMBER_OF, NOTIFY_NAMESERVERS].map(|key| self.setting(key)),
         )
     }

@@ -24,7 +24,11 @@ use flashdns_core::{
     DnsName, RrSet, Rtype,
     catalog::merge_records,
     transfer,
-    update::{Update, is_update, rcode},
+    update::{
+        Update, is_update,
+        policy::{self, Rule},
+        rcode,
+    },
 };
 use flashdns_nameserver::{
     client::own_address,
@@ -47,7 +51,7 @@ use iam_client::OpContext;
 use iam_client::access::{self, RequestAccess};
 use tokio::sync::mpsc;
 
-use crate::api::{App, CREATE, DELETE, Editor, LIST, REQUESTS_PREFIX, ZoneRef};
+use crate::api::{App, CREATE, DELETE, Editor, LIST, REQUESTS_PREFIX, ZoneRef, update_access};
 
 /// Maximum number of names in an update's audit record.
 const MAX_AUDITED_NAMES: usize = 8;
@@ -244,14 +248,49 @@ fn check_and_apply(
     Ok(())
 }
 
+/// Returns the rules of the zone's update policy that name `key`.
+fn policy_rules(zone: &ZoneRef, key: &KnownKey) -> Vec<Rule> {
+    let rules = zone
+        .primary()
+        .map(|zone| update_access::rules_for(zone.options(), key.key.name()));
+    rules.unwrap_or_default()
+}
+
+/// Checks each change against `rules`, which all name the update's key. A key without rules is not limited.
+/// `names` are the current records, because deleting a name needs a grant for each of its types.
+fn check_policy(job: &UpdateJob, rules: &[Rule], update: &Update, names: &Names) -> Result<(), Rcode> {
+    if rules.is_empty() {
+        return Ok(());
+    }
+    for change in update.changes() {
+        let name = change.name();
+        let existing_sets = names.get(name).into_iter().flat_map(|data| &data.sets);
+        let types = match change.rtype() {
+            Some(rtype) => vec![rtype],
+            None => existing_sets.map(RrSet::rtype).collect(),
+        };
+        if !types
+            .into_iter()
+            .all(|rtype| policy::allows(rules, key_name(job), name, rtype))
+        {
+            return Err(log_refusal(
+                job,
+                &format!("the zone's update policy does not grant this change of `{name}`"),
+            ));
+        }
+    }
+    Ok(())
+}
+
 fn is_listed_for_updates(zone: &ZoneRef, key: &KnownKey) -> bool {
     let listed_keys = zone
         .primary()
         .and_then(|zone| zone.options().metadata.get(UPDATE_KEYS));
-    listed_keys
+    let is_update_key = listed_keys
         .into_iter()
         .flatten()
-        .any(|name| name.parse().as_ref() == Ok(key.key.name()))
+        .any(|name| name.parse().as_ref() == Ok(key.key.name()));
+    is_update_key || policy_rules(zone, key).iter().any(|rule| rule.is_grant)
 }
 
 /// Returns the key with its effective scope in `zone`. A key that was created through the PowerDNS API has
@@ -355,12 +394,16 @@ impl App {
         // The edit can return only an `ApiError`, so it passes the RCODE of a failure through this variable.
         // The edit runs again after a conflict, so each run resets the variable first.
         let edit_rcode = AtomicU16::new(rcode::NOERROR);
+        let rules = policy_rules(zone, &job.key);
         let edit = |names: &mut Names| {
             edit_rcode.store(rcode::NOERROR, Relaxed);
-            check_and_apply(update, generated, names).map_err(|code| {
-                edit_rcode.store(code, Relaxed);
-                ApiError::new(ErrorKind::FailedPrecondition, "the update does not apply")
-            })
+            let permitted = check_policy(job, &rules, update, names);
+            permitted
+                .and_then(|()| check_and_apply(update, generated, names))
+                .map_err(|code| {
+                    edit_rcode.store(code, Relaxed);
+                    ApiError::new(ErrorKind::FailedPrecondition, "the update does not apply")
+                })
         };
         // The store keeps some space in reserve for deletions, so that they work when it is full.
         let only_deletes = !update.changes().iter().any(|change| change.is_add());

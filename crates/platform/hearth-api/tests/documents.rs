@@ -142,7 +142,7 @@ fn every_path_takes_a_name_or_an_id() {
 }
 
 /// Fields that are named after a kind with IDs, but take only a name or only an ID.
-const FIELDS_WITH_ONE_KEY: [(&str, &str); 3] = [
+const FIELDS_WITH_ONE_KEY: [(&str, &str); 4] = [
     (
         "aegis create_vm_token vm",
         "PlasmaVMC sends the ID here, and the name beside it",
@@ -153,6 +153,10 @@ const FIELDS_WITH_ONE_KEY: [(&str, &str); 3] = [
     ),
     (
         "flashdns import_zone_files project",
+        "the body is too large to be buffered before its permission is checked",
+    ),
+    (
+        "flashdns migrate_zone project",
         "the body is too large to be buffered before its permission is checked",
     ),
 ];

@@ -20,6 +20,14 @@ pub const CLIENT_NETWORKS: Feature = Feature {
 pub(super) const TABLE: &[Feature] = &[
     CLIENT_NETWORKS,
     Feature {
+        id: "peer-keys",
+        level: FeatureLevel::PREVIOUS,
+        summary: "a zone's `update_policy`, `transfer_peer_keys` and `notify_peer_keys`",
+        note: "The previous release keeps them, but ignores them: it refuses the keys that only they admit, does not \
+        limit other keys by the policy, and signs each NOTIFY with `notify_key`.",
+        stored: &[],
+    },
+    Feature {
         id: "server-id",
         level: FeatureLevel::PREVIOUS,
         summary: "NSID and `id.server`",

@@ -185,16 +185,17 @@ fn a_zone_lists_a_key_by_name_and_owner() {
         options: &options,
         key_owners: &[subject("ada")],
     };
-    assert!(policy.lists_key(&known_key("listed.", "ada")));
-    assert!(!policy.lists_key(&known_key("listed.", "eve")));
-    assert!(!policy.lists_key(&known_key("other.", "ada")));
+    let client = "192.0.2.1".parse().unwrap();
+    assert!(policy.lists_key(&known_key("listed.", "ada"), client));
+    assert!(!policy.lists_key(&known_key("listed.", "eve"), client));
+    assert!(!policy.lists_key(&known_key("other.", "ada"), client));
     assert!(!policy.lists_address("192.0.2.1".parse().unwrap()));
 
     let without_owners = TransferPolicy {
         key_owners: &[],
         ..policy
     };
-    assert!(!without_owners.lists_key(&known_key("listed.", "ada")));
+    assert!(!without_owners.lists_key(&known_key("listed.", "ada"), client));
 }
 
 #[test]

@@ -21,8 +21,8 @@ impl TransferPolicy<'_> {
         self.key_owners.contains(&key.owner)
     }
 
-    pub(crate) fn lists_key(self, key: &KnownKey) -> bool {
-        self.options.transfer_keys.contains(key.key.name()) && self.trusts(key)
+    pub(crate) fn lists_key(self, key: &KnownKey, client: IpAddr) -> bool {
+        self.options.lists_transfer_key(key.key.name(), client) && self.trusts(key)
     }
 
     pub(crate) fn lists_address(self, client: IpAddr) -> bool {

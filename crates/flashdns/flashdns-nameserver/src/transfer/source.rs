@@ -16,6 +16,7 @@ use flashdns_core::{
 use hearth_types::ProjectId;
 use iam_client::ResourceRef;
 
+use super::peer_keys::PeerKeyList;
 use crate::{
     client::own_address,
     context::ServerContext,
@@ -50,12 +51,12 @@ fn owner_may_read(shared: &ServerContext, key: &KnownKey, project: Option<Projec
 
 /// Returns whether the key authorizes the transfer of a primary zone. Either the zone or one of its catalog
 /// zones must list the key, or the key's own scope must cover the zone.
-fn key_authorizes(shared: &ServerContext, key: &KnownKey, zone: &PrimaryZone) -> bool {
+fn key_authorizes(shared: &ServerContext, key: &KnownKey, client: IpAddr, zone: &PrimaryZone) -> bool {
     let is_listed = shared
         .primaries
         .load()
         .policies(zone)
-        .any(|policy| policy.lists_key(key));
+        .any(|policy| policy.lists_key(key, client));
     // Several projects can have a private zone of the same name, and a key without a scope does not tell
     // which of them is meant.
     let is_ambiguous = zone.is_private() && key.scope.is_unlimited();
@@ -75,7 +76,10 @@ struct Requester<'a> {
 
 impl Requester<'_> {
     fn may_transfer_primary(&self, zone: &PrimaryZone, primaries: &PrimaryZones) -> bool {
-        if self.key.is_some_and(|key| key_authorizes(self.shared, key, zone)) {
+        if self
+            .key
+            .is_some_and(|key| key_authorizes(self.shared, key, self.address, zone))
+        {
             return true;
         }
         // An address authorizes only the version that it gets its answers from. A guest's synthetic address is
@@ -93,7 +97,9 @@ impl Requester<'_> {
     fn key_names(&self, zone: &PrimaryZone, primaries: &PrimaryZones) -> bool {
         self.key.is_some_and(|key| {
             key.scope.zones.contains(&zone.reference())
-                || primaries.policies(zone).any(|policy| policy.lists_key(key))
+                || primaries
+                    .policies(zone)
+                    .any(|policy| policy.lists_key(key, self.address))
         })
     }
 
@@ -106,7 +112,8 @@ impl Requester<'_> {
         };
         // Secondary zones belong to the cluster.
         let project = None;
-        let key_applies = zone.policy().lists_key(key) || key_covers(key, project, &zone.name.to_string());
+        let key_applies =
+            zone.policy().lists_key(key, self.address) || key_covers(key, project, &zone.name.to_string());
         key_applies && owner_may_read(self.shared, key, project)
     }
 
@@ -149,7 +156,7 @@ pub(super) fn find(
 
     // First, try the primary zones. A built-in or secondary zone hides a public zone of the same name. If the
     // client may transfer several zones, a zone that lists the key wins, and then the public zone.
-    let lists_key = |zone: &PrimaryZone| key.is_some_and(|key| zone.policy().lists_key(key));
+    let lists_key = |zone: &PrimaryZone| key.is_some_and(|key| zone.policy().lists_key(key, client));
     let is_public_zone_shadowed = is_built_in || secondary.is_some();
     let public = primaries
         .version_for(&request.zone, own_address(client), |zone| {
@@ -279,6 +286,7 @@ impl ServerContext {
         let names_recipients = |zone: &PrimaryZone| {
             !zone.options().allow_transfer.is_empty()
                 || !zone.options().transfer_keys.is_empty()
+                || !zone.options().peer_keys(PeerKeyList::Transfer).is_empty()
                 || self.primaries.load().catalogs_of(zone).next().is_some()
         };
         let covers = |key: &KnownKey| match zone {

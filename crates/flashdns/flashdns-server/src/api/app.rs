@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use arc_swap::ArcSwap;
 use axum::extract::FromRef;
 use bytes::Bytes;
-use chainfire_client::Client;
+use chainfire_client::{Client, Compare, Op, Txn};
 use flashdns_core::{DnsName, RrSet, Snapshot, dnssec::roll::Timing, serial};
 use flashdns_nameserver::{
     clock::Clock,
@@ -80,6 +80,19 @@ pub(crate) struct App {
 impl App {
     pub(crate) fn readers() -> Arc<Semaphore> {
         Arc::new(Semaphore::new(MAX_READERS))
+    }
+}
+
+/// Conditions and operations that a change adds to its own transaction.
+#[derive(Clone, Debug, Default)]
+pub(super) struct ExtraWrites {
+    pub(super) when: Vec<Compare>,
+    pub(super) then: Vec<Op>,
+}
+
+impl ExtraWrites {
+    pub(super) fn into_txn(self) -> Txn {
+        Txn::new().when(self.when).then(self.then)
     }
 }
 

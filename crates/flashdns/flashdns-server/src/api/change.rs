@@ -203,6 +203,18 @@ impl ChangePlan {
         Ok(plan)
     }
 
+    /// Returns the edits after which `zone` has exactly the `desired` names.
+    pub(super) fn of_replacement(editor: &Editor, zone: &PrimaryZone, desired: &Names) -> Self {
+        let mut plan = Self::default();
+        for (name, data) in desired {
+            plan.replace(editor, name, zone.get(name), Some(data));
+        }
+        for name in zone.names().iter().filter(|name| !desired.contains_key(*name)) {
+            plan.replace(editor, name, zone.get(name), None);
+        }
+        plan
+    }
+
     /// Summarises the plan of a zone replacement. `desired` are the names that the caller requested.
     pub(super) fn into_replaced(self, desired: &Names, transactions: usize) -> Replaced {
         let changed = self.edits.iter().filter(|edit| desired.contains_key(&edit.name));

@@ -62,6 +62,11 @@ impl ParsedZoneFile {
         self.warnings.push(note);
     }
 
+    /// Drops the advice to import the zone's private keys, for a request that brings them.
+    pub(super) fn drop_dnssec_advice(&mut self) {
+        self.skipped.retain(|note| note.reason != DNSSEC_RECORDS_NOTE);
+    }
+
     fn add_note(&mut self, note: Note) {
         let mut view = ImportNote::default();
         view.reason = note.reason.to_owned();

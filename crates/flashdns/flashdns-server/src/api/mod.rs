@@ -16,7 +16,9 @@ mod key_labels;
 mod keys;
 mod ledger;
 pub(crate) mod maintenance;
+mod migration;
 pub(crate) mod pdns;
+mod peer_keys;
 mod placement;
 mod primary;
 mod project_zones;
@@ -26,7 +28,7 @@ pub(crate) mod quota;
 mod records;
 mod secondary;
 pub(crate) mod transfer_inputs;
-mod update_access;
+pub(crate) mod update_access;
 mod views;
 mod warnings;
 mod wire;
@@ -93,7 +95,8 @@ fn api() -> Api<App> {
         .merge(zone_routes::routes())
         .routes(routes!(dry_run::run))
         .routes(routes!(export_zone, import::import_zone))
-        .routes(routes!(import::import_zone_files));
+        .routes(routes!(import::import_zone_files))
+        .routes(routes!(migration::migrate_zone));
     let description = "DNS zones, records, TSIG keys and DNSSEC. The paths under `/api` implement the \
         PowerDNS API, with its authentication and its error format.";
     Api::new("FlashDNS", description, routes)
@@ -114,7 +117,10 @@ fn api() -> Api<App> {
             MAX_CHANGES_BYTES,
         )
         .body_limit_of(&["import_zone"], flashdns_client::import::MAX_IMPORT_BYTES as u64)
-        .body_limit_of(&["import_zone_files"], import::MAX_REQUEST_BYTES as u64)
+        .body_limit_of(
+            &["import_zone_files", "migrate_zone"],
+            import::MAX_REQUEST_BYTES as u64,
+        )
         .streams(&["export_zone", "powerdns_export_zone"])
         // The PowerDNS API is a foreign protocol, to which the conventions do not apply.
         .protocol(pdns::PREFIX)

@@ -307,12 +307,10 @@ impl App {
         new: &ZoneOptions,
         key_owners: &mut Vec<Subject>,
     ) -> Result<(), ApiError> {
-        let key_names =
-            |options: &ZoneOptions| [&options.transfer_keys[..], options.notify_key.as_slice()].concat();
         let keyring = self.keys.load();
-        let old_keys = key_names(old);
+        let old_keys = old.secondary_key_names();
         let mut owners = Vec::new();
-        for name in key_names(new) {
+        for name in new.secondary_key_names() {
             let was_listed = old_keys.contains(&name);
             if was_listed
                 && let Some(key) = keyring.get(&name)

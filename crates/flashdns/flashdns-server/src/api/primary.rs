@@ -34,7 +34,7 @@ pub(crate) const MAX_NAMES_PER_PRIMARY: usize = 2_000_000;
 /// Maximum stored size of one primary zone, so that it cannot fill Chainfire.
 const MAX_ZONE_BYTES: usize = 256 << 20;
 /// Maximum number of attempts of an import. Each attempt compares the whole zone.
-const IMPORT_ATTEMPTS: u32 = 8;
+pub(super) const IMPORT_ATTEMPTS: u32 = 8;
 
 /// Edits a zone's head. Returns whether the served data changes, in which case the serial is increased.
 pub(super) type HeadFn<'a> = &'a (dyn Fn(&mut Head) -> Result<bool, ApiError> + Sync);
@@ -266,14 +266,7 @@ impl App {
                 let editor = editor.clone();
                 let desired = desired.clone();
                 move || {
-                    let mut plan = ChangePlan::default();
-                    for (name, data) in desired.iter() {
-                        plan.replace(&editor, name, zone.get(name), Some(data));
-                    }
-                    // Remove the names that are not desired.
-                    for name in zone.names().iter().filter(|name| !desired.contains_key(*name)) {
-                        plan.replace(&editor, name, zone.get(name), None);
-                    }
+                    let plan = ChangePlan::of_replacement(&editor, &zone, &desired);
                     let (commit, _change_id) = app.prepare_commit(&editor, &zone, &plan)?;
                     let transactions = if plan.edits.is_empty() { 0 } else { 1 };
                     Ok::<_, ApiError>((commit, plan.into_replaced(&desired, transactions)))

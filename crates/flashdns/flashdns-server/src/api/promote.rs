@@ -28,7 +28,7 @@ use super::{
     placement::APPROVE,
     secondary::{not_transferred, secondary_details},
     zone_ref::parse_existing_zone,
-    zones::{NewPrimary, Promotion, apply_update},
+    zones::{InitialState, NewPrimary, Promotion, apply_update},
 };
 
 /// Maximum wait for the final refresh before a promotion.
@@ -247,12 +247,16 @@ impl App {
             name,
             options,
         };
-        let promotion = Promotion {
-            config_revision,
-            outbound,
+        let initial = InitialState {
             dnssec,
+            serves_chain: true,
+            promotion: Some(Promotion {
+                config_revision,
+                outbound,
+            }),
+            ..InitialState::default()
         };
-        let promoted = self.create_or_promote(ctx, new_zone, Some(promotion)).await?;
+        let promoted = self.create_or_promote(ctx, new_zone, initial).await?;
         Ok(self.details(&promoted))
     }
 

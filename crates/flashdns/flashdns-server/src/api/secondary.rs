@@ -15,13 +15,15 @@ use flashdns_core::DnsName;
 use flashdns_nameserver::{
     model::{Names, ZoneOptions},
     store::secondary::{self, MAX_ZONES, OutboundTransferConfig, SecondaryConfig, SecondaryZone},
+    transfer::peer_keys::PeerKeyList,
 };
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef};
 
 use super::{
-    app::{App, contended, invalid, store_error},
+    app::{App, ExtraWrites, contended, invalid, store_error},
     change::LIST,
+    peer_keys,
     zone_ref::{ZoneRef, parse_existing_zone, parse_zone},
     zones::{apply_update, parse_socket_address, to_strings},
 };
@@ -59,6 +61,8 @@ fn describe(zone: &DnsName, config: &SecondaryConfig, options: &ZoneOptions) -> 
     secondary_view.transfer_keys = to_strings(&options.transfer_keys);
     secondary_view.notify = to_strings(&options.notify);
     secondary_view.notify_key = options.notify_key.as_ref().map(ToString::to_string);
+    secondary_view.transfer_peer_keys = peer_keys::to_strings(options, PeerKeyList::Transfer);
+    secondary_view.notify_peer_keys = peer_keys::to_strings(options, PeerKeyList::Notify);
     secondary_view.notify_nameservers = options.notifies_nameservers();
     details
 }
@@ -173,6 +177,7 @@ impl App {
             || update.producer.is_some()
             || update.member_of.is_some()
             || update.update_keys.is_some()
+            || update.update_policy.is_some()
             || update.allow_update.is_some()
             || super::views::is_in_update(update)
         {
@@ -209,6 +214,18 @@ impl App {
         new: NewZone,
         options: &ZoneUpdate,
     ) -> Result<ZoneDetails, ApiError> {
+        self.create_secondary_with(ctx, new, options, ExtraWrites::default())
+            .await
+    }
+
+    /// Creates a secondary zone in one transaction with `extra`.
+    pub(super) async fn create_secondary_with(
+        &self,
+        ctx: &OpContext,
+        new: NewZone,
+        options: &ZoneUpdate,
+        extra: ExtraWrites,
+    ) -> Result<ZoneDetails, ApiError> {
         ctx.check("dns.record.create", &ResourceRef::Root)?;
         // The name of a new zone must meet stricter rules than `parse_secondary_config` applies.
         parse_zone(&new.name)?;
@@ -229,11 +246,15 @@ impl App {
         let value = config
             .value()
             .map_err(|error| ApiError::internal("storing the zone", error))?;
-        let txn = Txn::new().when([Compare::absent(&config_key)]).then([
-            Op::put(&config_key, value),
-            put_outbound_options(&zone, &outbound)?,
-        ]);
-        let response = self.store.txn(txn).await.map_err(store_error)?;
+        let has_other_conditions = !extra.when.is_empty();
+        let mut writes = extra;
+        writes.when.push(Compare::absent(&config_key));
+        writes.then.push(Op::put(&config_key, value));
+        writes.then.push(put_outbound_options(&zone, &outbound)?);
+        let response = self.store.txn(writes.into_txn()).await.map_err(store_error)?;
+        if !response.succeeded && has_other_conditions {
+            return Err(contended(&zone));
+        }
         if !response.succeeded {
             return Err(ApiError::new(
                 ErrorKind::AlreadyExists,
@@ -316,7 +337,19 @@ impl App {
         &self,
         ctx: &OpContext,
         zone: &DnsName,
+        update: ZoneUpdate,
+    ) -> Result<ZoneDetails, ApiError> {
+        self.update_secondary_with(ctx, zone, update, ExtraWrites::default())
+            .await
+    }
+
+    /// Updates a secondary zone in one transaction with `extra`.
+    pub(super) async fn update_secondary_with(
+        &self,
+        ctx: &OpContext,
+        zone: &DnsName,
         mut update: ZoneUpdate,
+        extra: ExtraWrites,
     ) -> Result<ZoneDetails, ApiError> {
         ctx.check("dns.record.create", &ResourceRef::Root)?;
 
@@ -362,26 +395,23 @@ impl App {
         let outbound = self.updated_outbound_options(ctx, &old_outbound, &update).await?;
 
         // Write what differs, unless either entry has changed since it was read.
-        let mut writes = Vec::new();
+        let mut writes = extra;
         if new != old {
             let value = new
                 .value()
                 .map_err(|error| ApiError::internal("storing the zone", error))?;
-            writes.push(Op::put(&config_key, value));
+            writes.then.push(Op::put(&config_key, value));
         }
         if outbound != old_outbound {
-            writes.push(put_outbound_options(zone, &outbound)?);
+            writes.then.push(put_outbound_options(zone, &outbound)?);
         }
-        if !writes.is_empty() {
+        if !writes.then.is_empty() {
             let unchanged = [
                 Compare::mod_revision(&config_key).equal(stored.mod_revision),
                 Compare::mod_revision(&outbound_key).equal(stored_options.map_or(0, |kv| kv.mod_revision)),
             ];
-            let response = self
-                .store
-                .txn(Txn::new().when(unchanged).then(writes))
-                .await
-                .map_err(store_error)?;
+            writes.when.extend(unchanged);
+            let response = self.store.txn(writes.into_txn()).await.map_err(store_error)?;
             if !response.succeeded {
                 return Err(contended(zone));
             }

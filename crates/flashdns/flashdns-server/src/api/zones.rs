@@ -23,7 +23,7 @@ use flashdns_nameserver::{
         primary::{self, Head, PrimaryZone, write::Commit},
         secondary::{self, OutboundTransferConfig},
     },
-    transfer::notify::ZoneId,
+    transfer::{notify::ZoneId, peer_keys::PeerKeyList},
 };
 use hearth_api::labels;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -31,9 +31,10 @@ use hearth_types::Name;
 use iam_client::{Denied, OpContext, ProjectRef, ResourceRef};
 
 use super::{
-    app::{App, contended, invalid, store_error},
+    app::{App, ExtraWrites, contended, invalid, store_error},
     change::{ChangePlan, Editor},
     ledger::Reservation,
+    peer_keys,
     placement::APPROVE,
     primary::{NameGuard, add_edits, commit_on, primary_error},
     secondary::{ReadableZone, secondary_details},
@@ -41,8 +42,8 @@ use super::{
     zone_ref::{ZoneRef, parse_existing_zone, parse_zone},
 };
 
-const CREATE_PERMISSION: &str = "dns.zone.create";
-const UPDATE_PERMISSION: &str = "dns.zone.update";
+pub(super) const CREATE_PERMISSION: &str = "dns.zone.create";
+pub(super) const UPDATE_PERMISSION: &str = "dns.zone.update";
 /// The negative TTL in a new zone's SOA, in seconds.
 const NEGATIVE_TTL_S: u32 = 300;
 pub(super) const INITIAL_SERIAL: u32 = 1;
@@ -70,7 +71,16 @@ pub(super) struct Promotion {
     pub(super) config_revision: i64,
     /// Who may transfer the zone from this server, and who is notified of changes.
     pub(super) outbound: Arc<OutboundTransferConfig>,
+}
+
+/// What the transaction that creates a primary zone does besides storing its records and options.
+#[derive(Debug, Default)]
+pub(super) struct InitialState {
     pub(super) dnssec: Option<StoredZone>,
+    /// Whether a signed zone answers with its precomputed NSEC or NSEC3 chain.
+    pub(super) serves_chain: bool,
+    pub(super) promotion: Option<Promotion>,
+    pub(super) writes: ExtraWrites,
 }
 
 /// Applies the fields that are set in `update` to `options`. An empty `notify_key` or `member_of` clears that
@@ -103,6 +113,7 @@ pub(super) fn apply_update(update: &ZoneUpdate, options: &mut ZoneOptions) -> Re
             .collect::<Result<_, _>>()?;
     }
     super::update_access::apply(update, options)?;
+    peer_keys::apply(update, options)?;
     views::apply(update, options)?;
     if let Some(name) = &update.notify_key {
         options.notify_key = if name.is_empty() {
@@ -181,6 +192,9 @@ impl App {
         }
         (details.update_keys, details.allow_update) =
             super::update_access::allowed_keys_and_networks(options);
+        details.update_policy = super::update_access::policy(options).to_vec();
+        details.transfer_peer_keys = peer_keys::to_strings(options, PeerKeyList::Transfer);
+        details.notify_peer_keys = peer_keys::to_strings(options, PeerKeyList::Notify);
         details.names = primary.name_count();
         details.allow_transfer = to_strings(&options.allow_transfer);
         details.transfer_keys = to_strings(&options.transfer_keys);
@@ -404,17 +418,18 @@ impl App {
     }
 
     pub(crate) async fn create_primary(&self, ctx: &OpContext, new: NewPrimary) -> Result<ZoneRef, ApiError> {
-        self.create_or_promote(ctx, new, None).await
+        self.create_or_promote(ctx, new, InitialState::default()).await
     }
 
-    /// Creates a primary zone. With `promotion`, the same transaction deletes the secondary zone, and fails
+    /// Creates a primary zone. In a promotion, the same transaction deletes the secondary zone, and fails
     /// if that zone's configuration has changed since it was read.
     pub(super) async fn create_or_promote(
         &self,
         ctx: &OpContext,
         new: NewPrimary,
-        promotion: Option<Promotion>,
+        initial: InitialState,
     ) -> Result<ZoneRef, ApiError> {
+        let promotion = initial.promotion;
         let NewPrimary {
             name,
             project,
@@ -441,18 +456,16 @@ impl App {
         head.options = options;
         head.options.approved |= ctx.check(APPROVE, &ResourceRef::Root).is_ok();
 
-        // A promoted zone inherits its DNSSEC keys and the owners of its TSIG keys. Only the options that
-        // differ from the inherited ones are checked.
-        head.dnssec = promotion.as_ref().and_then(|promotion| promotion.dnssec.clone());
+        // A promoted zone inherits the owners of its TSIG keys. Only the options that differ from the inherited
+        // ones are checked.
         let inherited = promotion
             .as_ref()
             .map(|promotion| promotion.outbound.clone())
             .unwrap_or_default();
         head.key_owners.clone_from(&inherited.key_owners);
         self.check_options(ctx, &inherited.options, &head.options, &mut head.key_owners)?;
-        if head.dnssec.is_some() {
-            head.set_chain(true);
-        }
+        head.set_chain(initial.dnssec.is_some() && initial.serves_chain);
+        head.dnssec = initial.dnssec;
 
         let is_catalog = head.options.producer().is_some();
         if is_catalog {
@@ -472,6 +485,8 @@ impl App {
             let mut commit = self.begin_creation(ctx, &id, &head, promotion.as_ref()).await?;
             let existing_name_count = 0;
             add_edits(&mut commit, &editor, &plan, existing_name_count)?;
+            commit.when.extend_from_slice(&initial.writes.when);
+            commit.then.extend_from_slice(&initial.writes.then);
             // The project must still accept new resources.
             commit.when.push(iam_client::projects::is_open(head.project));
             self.admit_commit(&editor, &commit, &plan.edits, &mut quota_reservation)
@@ -547,6 +562,26 @@ impl App {
         Ok(())
     }
 
+    /// Checks that the caller may change the options of the zone `id` from `old` to those in `head`.
+    pub(super) fn check_changed_options(
+        &self,
+        ctx: &OpContext,
+        id: &str,
+        old: &ZoneOptions,
+        head: &mut Head,
+    ) -> Result<(), ApiError> {
+        views::check_same_view(old, &head.options)?;
+        self.check_options(ctx, old, &head.options, &mut head.key_owners)?;
+        self.check_catalog_options(ctx, Some(old), head)?;
+        let was_private = old.visibility == Visibility::Private;
+        let is_private = head.options.visibility == Visibility::Private;
+        if was_private != is_private {
+            let promotes = false;
+            self.check_placement(ctx, id, head, promotes)?;
+        }
+        Ok(())
+    }
+
     /// Changes the options of a primary zone.
     pub(crate) async fn update_options(
         &self,
@@ -562,15 +597,7 @@ impl App {
         let change = |head: &mut Head| {
             let old = head.options.clone();
             edit(&mut head.options)?;
-            views::check_same_view(&old, &head.options)?;
-            self.check_options(ctx, &old, &head.options, &mut head.key_owners)?;
-            self.check_catalog_options(ctx, Some(&old), head)?;
-            let was_private = old.visibility == Visibility::Private;
-            let is_private = head.options.visibility == Visibility::Private;
-            if was_private != is_private {
-                let promotes = false;
-                self.check_placement(ctx, &primary.id, head, promotes)?;
-            }
+            self.check_changed_options(ctx, &primary.id, &old, head)?;
             // Options do not change the zone's records, so its serial stays the same.
             let raises_serial = false;
             Ok(raises_serial)

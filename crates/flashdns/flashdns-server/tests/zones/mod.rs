@@ -2,6 +2,7 @@
 //! signed zones. This file holds the shared fixture.
 
 mod allow_query;
+mod atomic_migration;
 mod batches;
 mod builtin;
 mod catalogs;
