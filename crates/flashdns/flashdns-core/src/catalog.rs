@@ -17,6 +17,7 @@ use std::{
 
 use crate::{
     dnssec,
+    guest::SHARED_NETWORK,
     journal::JournalStep,
     name::{DnsName, parent},
     node::{self, Node},
@@ -72,9 +73,6 @@ impl ZoneSettings {
         RrSet::new(Rtype::NS, self.ttl_s, servers.collect())
     }
 }
-
-/// The network ID of hosts that are visible to all clients.
-pub(crate) const SHARED_NETWORK: u16 = 0;
 
 /// The addresses of a running VM in one network.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -19,6 +19,9 @@ use crate::{
     rr::Rtype,
 };
 
+/// The ID of the network that all tenants share. Its hosts are visible to all clients.
+pub(crate) const SHARED_NETWORK: u16 = 0;
+
 /// A guest VM that sends a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Guest {

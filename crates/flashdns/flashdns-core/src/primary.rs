@@ -13,8 +13,7 @@ use std::{net::IpAddr, sync::Arc};
 
 use crate::{
     address_set::{AddressSet, UNKNOWN_CLIENT},
-    catalog::SHARED_NETWORK,
-    guest::Guest,
+    guest::{Guest, SHARED_NETWORK},
     limits::MAX_NAME,
     name::{DnsName, parent},
     tree::{NameLengthSet, Snapshot, keyed_hasher},

@@ -60,6 +60,7 @@ impl fmt::Display for ProbeResult {
 /// A secondary that does not follow a zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Lag {
+    pub id: ZoneId,
     pub zone: DnsName,
     pub project: Option<ProjectId>,
     pub secondary: SocketAddr,
@@ -265,6 +266,7 @@ impl Watches {
             if *count < max_per_owner {
                 *count += 1;
                 lags.push(Lag {
+                    id: key.zone.clone(),
                     zone: watch.message.zone.clone(),
                     project: watch.message.project,
                     secondary: key.target,

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 
 use axum::{Extension, Json, Router, extract::State, routing::get};
-use flashdns_core::dnssec::roll::Phase;
+use flashdns_core::{DnsName, dnssec::roll::Phase};
 use flashdns_nameserver::{
     context::ServerContext,
     store::{
@@ -64,6 +64,16 @@ async fn report(
     })))
 }
 
+/// Returns the text that selects a zone in commands. Its name alone may select another version.
+fn zone_reference(app: &App, id: &ZoneId, name: &DnsName) -> String {
+    let primaries = app.primaries.load();
+    let primary = match id {
+        ZoneId::Primary(id) => primaries.by_id.get(id),
+        ZoneId::BuiltIn(_) | ZoneId::Secondary(_) => None,
+    };
+    primary.map_or_else(|| name.to_string(), |zone| zone.reference())
+}
+
 /// Lists the signed zones that wait for a DS record in their parent zone.
 async fn zones_awaiting_ds(app: &App) -> Result<Vec<Value>, ApiError> {
     let mut problems = Vec::new();
@@ -79,7 +89,7 @@ async fn zones_awaiting_ds(app: &App) -> Result<Vec<Value>, ApiError> {
             && let Some(project) = app.authorizer.project_by_id(zone.head.project)
             && let Some(tag) = ready_ksk_tag(keys)
         {
-            problems.push(problem(&zone.head.name.to_string(), project.name.as_str(), &tag));
+            problems.push(problem(&zone.reference(), project.name.as_str(), &tag));
         }
     }
     Ok(problems)
@@ -103,7 +113,8 @@ fn rejected_notifies(app: &App, context: &ServerContext) -> Vec<Value> {
                 .as_ref()
                 .map_or(NO_PROJECT, |project| project.name.as_str());
             let detail = format!("{} responds with {}", rejection.secondary, rejection.rcode);
-            problems.push(problem(&rejection.zone.to_string(), project_name, &detail));
+            let zone = zone_reference(app, &rejection.id, &rejection.zone);
+            problems.push(problem(&zone, project_name, &detail));
         }
     }
     problems
@@ -118,7 +129,8 @@ fn lagging_secondaries(app: &App, context: &ServerContext) -> Vec<Value> {
             .as_ref()
             .map_or(NO_PROJECT, |project| project.name.as_str());
         let detail = format!("{} {}", lag.secondary, lag.result);
-        problems.push(problem(&lag.zone.to_string(), project_name, &detail));
+        let zone = zone_reference(app, &lag.id, &lag.zone);
+        problems.push(problem(&zone, project_name, &detail));
     }
     problems
 }

@@ -7,8 +7,9 @@ use serde_json::{Value, json};
 
 use super::ZoneFixture;
 use crate::{
-    common::{DigOutput, TestCluster, dig_until, wire},
+    common::{DigOutput, TestCluster, dig, dig_until, wire},
     guests::{RelayNode, guest},
+    secondaries::free_address,
 };
 
 const ALLOWED: &str = "127.0.0.2";
@@ -27,7 +28,11 @@ fn assert_prohibited(output: &DigOutput) {
 #[tokio::test(flavor = "multi_thread")]
 async fn strangers_are_refused_on_every_path() {
     let Some(env) = TestCluster::new() else { return };
+    let dot = free_address();
+    let doh = free_address();
     let fixture = ZoneFixture::with_config(env, |config| {
+        config.flashdns.listen_dot = vec![dot];
+        config.flashdns.listen_doh = vec![doh];
         config.flashdns.proxy_networks = vec!["127.0.0.1".parse().unwrap()];
     })
     .await;
@@ -63,6 +68,11 @@ async fn strangers_are_refused_on_every_path() {
             assert!(send(ALLOWED).text.contains("192.0.2.1"), "{query:?}");
             assert_prohibited(&send(STRANGER));
         }
+    }
+    for (listener, transport) in [(dot, "+tls"), (doh, "+https")] {
+        let send = |client| dig(listener, &["-b", client, transport, "www.closed.example"]);
+        assert!(send(ALLOWED).text.contains("192.0.2.1"), "{transport}");
+        assert_prohibited(&send(STRANGER));
     }
     for query in [["open.example", "MX"], ["cname.open.example", "+norecurse"]] {
         let output = fixture.server.dig(&query);

@@ -2,10 +2,11 @@
 
 use iam_client::feature_level::{self, FeatureLevelRecord};
 use serde_json::{Value, json};
+use test_env::wait;
 
 use super::{ZoneFixture, secret_of};
 use crate::{
-    common::dig,
+    common::{TestCluster, WAIT_TIMEOUT, dig},
     secondaries::{PeerServer, PrimaryConfig, ServerKind, free_address},
 };
 
@@ -36,7 +37,10 @@ impl ZoneFixture {
 
 /// Creates `corp.example` without a view (192.0.2.1), and in the view `inside` (192.0.2.2) for 127.0.0.2.
 async fn create_versions() -> Option<ZoneFixture> {
-    let fixture = ZoneFixture::new().await?;
+    // The test authorizer accepts the monitor's certificate only from its own trust domain.
+    let member_count = 1;
+    let env = TestCluster::in_trust_domain(iam_client::testing::DOMAIN, member_count)?;
+    let fixture = ZoneFixture::with_env(env).await;
     fixture.finalize_upgrade().await;
     fixture.create_version("corp.example", json!({}), 1).await;
     let view = json!({"view": "inside", "match_clients": ["127.0.0.2"]});
@@ -117,8 +121,8 @@ async fn queries_and_transfers_get_what_bind_gives_them() {
     );
     let named = PeerServer::start_with_config(ServerKind::Bind, address, &dir, config);
     named.wait_for_serial("corp.example", "1");
-    test_env::wait::until("named has loaded its zones", crate::common::WAIT_TIMEOUT, || {
-        test_env::wait::require(named.log().contains("all zones loaded"), || named.log())
+    wait::until("named has loaded its zones", WAIT_TIMEOUT, || {
+        wait::require(named.log().contains("all zones loaded"), || named.log())
     });
 
     let signed_transfer = format!("corp.example AXFR -y {key}");
@@ -142,6 +146,22 @@ async fn queries_and_transfers_get_what_bind_gives_them() {
         }
     }
     fixture.server.stop().await;
+}
+
+/// Lets a new KSK become ready, and returns the zone for which the health report then asks for a DS.
+async fn zone_awaiting_ds(fixture: &ZoneFixture) -> String {
+    fixture.server.clock.set_offset(3 * 86_400);
+    let tls = fixture.env.pki.identity("service/monitor").client_config();
+    let http = hearth_service::http_client::direct_with_tls(&tls)
+        .build()
+        .unwrap();
+    let url = format!("https://{}/internal/health", fixture.server.api);
+    wait::until_async("the KSK is ready", WAIT_TIMEOUT, async || {
+        let report: Value = http.get(&url).send().await.unwrap().json().await.unwrap();
+        let zone = report["awaiting_ds"][0]["zone"].as_str();
+        zone.map(str::to_owned).ok_or_else(|| report.to_string())
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -174,6 +194,7 @@ async fn requests_reach_the_version_that_they_name() {
             .contains("A 13 3")
     };
     assert_eq!([is_signed(1), is_signed(2)], [false, true]);
+    assert_eq!(zone_awaiting_ds(&fixture).await, INSIDE);
 
     // Among views of equal priority, the older one wins.
     let newer = json!({"view": "all", "match_clients": ["127.0.0.2/31"]});
