@@ -281,6 +281,7 @@ pub(super) const PAGES: &[Page] = &[
     Page {
         sections: &[
             ("Zone", "nameservers visibility private approved serial"),
+            ("Clients", "allow-query view match-clients view-priority"),
             ("DNSSEC", "key-file unsigned"),
             ("Secondary zone", "primaries key catalog"),
             (
@@ -295,6 +296,7 @@ pub(super) const PAGES: &[Page] = &[
                 "dns zone create",
                 &[
                     "example.com --nameservers ns1.example.com,ns2.example.net",
+                    "example.com --view office --match-clients 10.0.0.0/8",
                     "office.example --primaries 192.0.2.1",
                 ],
             ),

@@ -13,7 +13,7 @@ pub(crate) enum DnsZone {
     List,
     /// Show a zone
     Show {
-        /// Such as example.com, or example.com@PROJECT for a private zone
+        /// Such as example.com, example.com@PROJECT for a private zone, or example.com@PROJECT:VIEW
         name: String,
     },
     /// Import a zone from a zone file or by zone transfer, and create it if needed
@@ -48,7 +48,7 @@ pub(crate) enum DnsZone {
     ///
     /// A list replaces the previous one; an empty value such as --notify '' clears it.
     Update {
-        /// Such as example.com, or example.com@PROJECT for a private zone
+        /// Such as example.com, example.com@PROJECT for a private zone, or example.com@PROJECT:VIEW
         name: String,
         #[command(flatten)]
         options: ZoneOptions,
@@ -74,7 +74,7 @@ pub(crate) enum DnsZone {
     },
     /// Delete a primary or secondary zone
     Delete {
-        /// Such as example.com, or example.com@PROJECT for a private zone
+        /// Such as example.com, example.com@PROJECT for a private zone, or example.com@PROJECT:VIEW
         name: String,
         /// Delete a primary zone although it has records or DNSSEC keys
         #[arg(long)]
@@ -93,6 +93,18 @@ pub(crate) struct ZoneOptions {
     /// Whether nodes that resolve through FlashDNS see a public zone; needs an administrator at the root
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) approved: Option<bool>,
+    /// Networks that may query the zone, separated by commas; the first match decides, and !NETWORK denies [default: any]
+    #[arg(long, value_delimiter = ',', value_name = "NETWORK")]
+    pub(crate) allow_query: Option<Vec<String>>,
+    /// Create the version of the zone for the clients in --match-clients; its ID is NAME@PROJECT:VIEW
+    #[arg(long, value_name = "NAME", requires = "match_clients")]
+    pub(crate) view: Option<String>,
+    /// Networks of the view's clients, in the form of --allow-query
+    #[arg(long, value_delimiter = ',', value_name = "NETWORK")]
+    pub(crate) match_clients: Option<Vec<String>>,
+    /// The view with the lowest number is tried first, and among equals the oldest [default: 100]
+    #[arg(long, value_name = "NUMBER")]
+    pub(crate) view_priority: Option<u32>,
     /// Networks that may transfer the zone without a key, separated by commas
     #[arg(long, value_delimiter = ',', value_name = "NETWORK")]
     pub(crate) allow_transfer: Option<Vec<String>>,

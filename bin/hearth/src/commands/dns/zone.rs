@@ -56,8 +56,14 @@ impl Row for ZoneDetails {
                 None => primaries,
             }
         });
+        // Only the ID tells the versions of a zone apart.
+        let is_in_view = self
+            .primary
+            .as_ref()
+            .is_some_and(|primary| primary.view.is_some());
+        let name = if is_in_view { &self.id } else { &self.name };
         vec![
-            flashdns_core::user_input::unescape_classless(&self.name),
+            flashdns_core::user_input::unescape_classless(name),
             kind_label(self).to_owned(),
             self.project.as_ref().map(ToString::to_string).unwrap_or_default(),
             self.serial.to_string(),
@@ -90,6 +96,15 @@ fn show(env: &Env, zone: &ZoneDetails) -> Result<()> {
         };
         fields.extend([
             ("names", primary.names.to_string()),
+            ("match clients", primary.match_clients.join(", ")),
+            (
+                "view priority",
+                primary
+                    .view_priority
+                    .map(|priority| priority.to_string())
+                    .unwrap_or_default(),
+            ),
+            ("allow query", primary.allow_query.join(", ")),
             ("update keys", primary.update_keys.join(", ")),
             ("allow update", primary.allow_update.join(", ")),
             ("allow transfer", primary.allow_transfer.join(", ")),
@@ -105,6 +120,7 @@ fn show(env: &Env, zone: &ZoneDetails) -> Result<()> {
         fields.extend([
             ("catalog", yes_or_empty(secondary.catalog)),
             ("member of", secondary.member_of.clone().unwrap_or_default()),
+            ("allow query", secondary.allow_query.join(", ")),
             ("allow transfer", secondary.allow_transfer.join(", ")),
             ("transfer keys", secondary.transfer_keys.join(", ")),
             ("notify", secondary.notify.join(", ")),
@@ -133,6 +149,10 @@ fn to_zone_update(options: ZoneOptions) -> ZoneUpdate {
         Some(ZoneVisibility::Shared) => Some(Visibility::Shared),
     };
     update.approved = options.approved;
+    update.allow_query = clean_list(options.allow_query);
+    update.view = options.view;
+    update.match_clients = clean_list(options.match_clients);
+    update.view_priority = options.view_priority;
     update.allow_transfer = clean_list(options.allow_transfer);
     update.transfer_keys = clean_list(options.transfer_keys);
     update.notify = clean_list(options.notify);
