@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use flashdns_core::{DnsName, Rtype, Snapshot, limits::MAX_PORTABLE_SET_RECORDS, primary::Audience, text};
 use flashdns_nameserver::store::{primary::PrimaryZone, secondary::SecondaryZone};
 
-use super::app::App;
+use super::{app::App, zone_ref::ZoneRef};
 
 const MAX_WARNINGS: usize = 100;
 /// Maximum number of names that are checked for each kind of warning.
@@ -60,6 +60,13 @@ fn rejection_warnings(tree: &Snapshot, apex: &DnsName) -> impl Iterator<Item = S
 }
 
 impl App {
+    pub(super) fn warnings(&self, zone: &ZoneRef) -> Vec<String> {
+        match zone.primary() {
+            Some(primary) => self.primary_warnings(primary),
+            None => truncate_warnings(rejection_warnings(&self.published.load(), zone.name())),
+        }
+    }
+
     /// Returns the names of the zones below `apex` that the clients of the zone at `apex` can see. `zone` is
     /// that zone if it is a primary zone. Zones of other kinds are never private.
     pub(super) fn zones_below(&self, apex: &DnsName, zone: Option<&PrimaryZone>) -> BTreeSet<DnsName> {
@@ -116,7 +123,7 @@ impl App {
             })
     }
 
-    pub(super) fn primary_warnings(&self, zone: &PrimaryZone) -> Vec<String> {
+    fn primary_warnings(&self, zone: &PrimaryZone) -> Vec<String> {
         let name = &zone.head.name;
         if !zone.is_private() && self.secondaries.load().get(name).is_some() {
             return vec!["a secondary zone of the same name is served instead".to_owned()];

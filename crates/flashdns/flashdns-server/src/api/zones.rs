@@ -257,10 +257,7 @@ impl App {
 
     fn details_with_warnings(&self, zone: &ZoneRef) -> ZoneDetails {
         let mut details = self.details(zone);
-        details.warnings = zone
-            .primary()
-            .map(|zone| self.primary_warnings(zone))
-            .unwrap_or_default();
+        details.warnings = self.warnings(zone);
         if let Some(zone) = zone.primary() {
             details
                 .warnings

@@ -1,5 +1,7 @@
 //! Every way to change records refuses what RFC 6672 forbids, in primary and in built-in zones.
 
+use flashdns_core::{DnsName, RrSet, Rtype};
+use flashdns_nameserver::store::record;
 use serde_json::{Value, json};
 
 use super::ZoneFixture;
@@ -202,5 +204,43 @@ async fn of_two_conflicting_concurrent_changes_one_is_refused() {
         }
     }
     second_server.stop().await;
+    fixture.server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stored_conflict_in_a_built_in_zone_is_reported_and_repairable() {
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
+    change(&fixture, BUILT_IN, &["add x.old A 192.0.2.81"], 200).await;
+
+    // An earlier release has stored a DNAME beside NS records, and above a name.
+    let zone: DnsName = BUILT_IN.parse().unwrap();
+    let target: DnsName = "example.net".parse().unwrap();
+    let sets =
+        [Rtype::NS, Rtype::DNAME].map(|rtype| RrSet::new(rtype, 60, vec![target.wire().into()]).unwrap());
+    let value = record::value(&sets.to_vec().into()).unwrap();
+    let key = record::key(&zone, &zone.child("old").unwrap());
+    fixture.env.store.put(key, value).await.unwrap();
+
+    change(
+        &fixture,
+        BUILT_IN,
+        &[
+            "set x.old A 192.0.2.82",
+            "add old TXT note",
+            "add www A 192.0.2.1",
+        ],
+        200,
+    )
+    .await;
+    change(&fixture, BUILT_IN, &["add y.old A 192.0.2.83"], 412).await;
+    let reported = warnings(&fixture, BUILT_IN).await;
+    assert!(reported.contains("hides names below it"), "{reported}");
+    assert!(reported.contains("both a DNAME and NS records"), "{reported}");
+    assert_eq!(warnings(&fixture, "q.hearth.internal").await, "");
+
+    change(&fixture, BUILT_IN, &["delete x.old A", "delete old NS"], 200).await;
+    assert_eq!(warnings(&fixture, BUILT_IN).await, "");
     fixture.server.stop().await;
 }

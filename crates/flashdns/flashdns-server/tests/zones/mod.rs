@@ -14,6 +14,7 @@ mod hosting;
 mod key_sources;
 mod keys;
 mod labels;
+mod lag;
 mod migration;
 mod notify_keys;
 mod permissions;
