@@ -18,7 +18,7 @@ use std::{collections::HashMap, fmt, hash::BuildHasher, hash::RandomState, sync:
 use crate::{
     dnssec::{self, chain::Chain},
     guest::{Guest, NameVisibility},
-    limits::MAX_LABELS,
+    limits::{MAX_LABELS, MAX_PORTABLE_SET_RECORDS},
     name::{DnsName, parent},
     node::{self, Node},
     primary::OwnTreeZones,
@@ -306,7 +306,7 @@ impl Snapshot {
         let wire = name.wire();
         let has_type = |rtype: Rtype| sets.iter().any(|set| set.rtype() == rtype);
         index_name(&mut self.aliases, wire, has_type(Rtype::ALIAS));
-        let is_hazard = |set: &RrSet| hazards::is_hazard(set.rtype(), set.rdatas().len());
+        let is_hazard = |set: &RrSet| is_transfer_hazard(set.rtype(), set.rdatas().len());
         index_name(&mut self.hazards, wire, sets.iter().any(is_hazard));
         if has_type(Rtype::SOA) {
             self.apex_lengths.insert(wire);
@@ -370,7 +370,7 @@ impl Snapshot {
         index_name(&mut self.aliases, row.name(), row.set(Rtype::ALIAS).is_some());
         let is_hazard = row
             .sets()
-            .any(|set| hazards::is_hazard(set.rtype, set.record_count.into()));
+            .any(|set| is_transfer_hazard(set.rtype, set.record_count.into()));
         index_name(&mut self.hazards, row.name(), is_hazard);
     }
 
@@ -500,6 +500,11 @@ impl Snapshot {
         }
         walk
     }
+}
+
+/// Whether a set puts its name into [`Snapshot::transfer_hazards`].
+fn is_transfer_hazard(rtype: Rtype, record_count: usize) -> bool {
+    rtype == Rtype::DNAME || record_count > MAX_PORTABLE_SET_RECORDS
 }
 
 /// Adds `name` to an index of names, or removes it.

@@ -2,15 +2,10 @@
 //! records (RFC 6672), and a very large record set. None of them scans the tree.
 
 use super::Snapshot;
-use crate::{limits::MAX_PORTABLE_SET_RECORDS, name::DnsName, node::Node, rr::Rtype};
-
-/// Whether a set puts its name into [`Snapshot::transfer_hazards`].
-pub(super) fn is_hazard(rtype: Rtype, record_count: usize) -> bool {
-    rtype == Rtype::DNAME || record_count > MAX_PORTABLE_SET_RECORDS
-}
+use crate::{name::DnsName, node::Node};
 
 impl Snapshot {
-    /// Returns the names that have a DNAME, or a set of more than [`MAX_PORTABLE_SET_RECORDS`] records.
+    /// Returns the names that have a DNAME, or a set of more records than every secondary accepts.
     pub fn transfer_hazards(&self) -> impl Iterator<Item = &DnsName> {
         self.hazards.iter()
     }

@@ -10,13 +10,14 @@ use std::{
     collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
     fmt,
     net::SocketAddr,
-    sync::Arc,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use flashdns_core::{DnsName, serial};
 use hearth_types::ProjectId;
+use tokio::sync::Notify;
 
-use super::{notify::ZoneId, notify_queue::NotifyMessage};
+use super::notify_message::{NotifyMessage, ZoneId};
 
 /// The time from a NOTIFY to the first query, and between queries.
 const PROBE_INTERVAL_S: u64 = 60;
@@ -275,6 +276,34 @@ impl Watches {
             }
         }
         lags
+    }
+}
+
+/// Tracks whether notified secondaries follow their zones.
+#[derive(Debug, Default)]
+pub struct LagMonitor {
+    watches: Mutex<Watches>,
+    /// Signals that a watch has started.
+    pub(super) wake: Notify,
+}
+
+impl LagMonitor {
+    pub(super) fn lock(&self) -> MutexGuard<'_, Watches> {
+        self.watches.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn watch(&self, target: SocketAddr, message: Arc<NotifyMessage>, now_s: u64) {
+        self.lock().start(target, message, now_s);
+        self.wake.notify_one();
+    }
+
+    pub(super) fn cancel(&self, target: SocketAddr, zone: &ZoneId) {
+        self.lock().cancel(target, zone);
+    }
+
+    /// Returns the secondaries that do not follow: up to `max_per_owner` for each project, and for the cluster.
+    pub fn lags(&self, max_per_owner: usize) -> Vec<Lag> {
+        self.lock().lags(max_per_owner)
     }
 }
 

@@ -5,7 +5,7 @@ use std::{
     collections::HashMap,
     io,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -22,16 +22,10 @@ use hearth_service::{
 };
 use tokio::{
     net::UdpSocket,
-    sync::Notify,
     time::{Instant, sleep, sleep_until, timeout},
 };
 
-use super::{
-    lag::{Lag, ProbeResult, Watches},
-    local_address::connect_udp,
-    notify::ZoneId,
-    notify_queue::NotifyMessage,
-};
+use super::{lag::ProbeResult, local_address::connect_udp, notify_message::NotifyMessage};
 use crate::context::ServerContext;
 
 /// The minimum time between the starts of two rounds.
@@ -41,34 +35,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_SOCKET_PROBES: usize = 64;
 /// The queries have no EDNS, so a response has at most this size.
 const MAX_RESPONSE_BYTES: usize = 512;
-
-/// Tracks whether notified secondaries follow their zones.
-#[derive(Debug, Default)]
-pub struct LagMonitor {
-    watches: Mutex<Watches>,
-    /// Signals that a watch has started.
-    wake: Notify,
-}
-
-impl LagMonitor {
-    fn lock(&self) -> MutexGuard<'_, Watches> {
-        self.watches.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(super) fn watch(&self, target: SocketAddr, message: Arc<NotifyMessage>, now_s: u64) {
-        self.lock().start(target, message, now_s);
-        self.wake.notify_one();
-    }
-
-    pub(super) fn cancel(&self, target: SocketAddr, zone: &ZoneId) {
-        self.lock().cancel(target, zone);
-    }
-
-    /// Returns the secondaries that do not follow: up to `max_per_owner` for each project, and for the cluster.
-    pub fn lags(&self, max_per_owner: usize) -> Vec<Lag> {
-        self.lock().lags(max_per_owner)
-    }
-}
 
 /// Runs until shutdown.
 #[hearth_service::boxed]

@@ -6,6 +6,7 @@ pub mod lag;
 pub mod lag_probe;
 pub mod local_address;
 pub mod notify;
+mod notify_message;
 pub mod notify_queue;
 pub mod outbound;
 pub mod peer_keys;

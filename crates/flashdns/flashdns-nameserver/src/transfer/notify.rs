@@ -22,7 +22,8 @@ use hearth_service::{
 };
 use tokio::sync::{mpsc, watch};
 
-use super::notify_queue::{self, NotifyMessage};
+pub use super::notify_message::ZoneId;
+use super::{notify_message::NotifyMessage, notify_queue};
 use crate::{
     config::TransfersConfig,
     context::ServerContext,
@@ -40,14 +41,6 @@ const MAX_LOOKUPS: usize = 32;
 const MAX_NAMESERVERS: usize = 16;
 /// Maximum number of addresses that are notified per name server.
 const MAX_ADDRESSES: usize = 4;
-
-/// Identifies a built-in, primary or secondary zone.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum ZoneId {
-    BuiltIn(DnsName),
-    Primary(String),
-    Secondary(DnsName),
-}
 
 /// The TSIG key that signs a NOTIFY; `None` sends it unsigned.
 type NotifyKey = Option<Arc<tsig::Key>>;

@@ -26,7 +26,11 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-use super::{lag_probe::LagMonitor, local_address::connect_udp, notify::ZoneId};
+use super::{
+    lag::LagMonitor,
+    local_address::connect_udp,
+    notify_message::{NotifyMessage, ZoneId},
+};
 use crate::{
     context::ServerContext,
     header::{self, HEADER_LEN, OPCODE_NOTIFY},
@@ -50,21 +54,6 @@ const MAX_ATTEMPTS_AFTER_REJECTION: u32 = 12;
 const MAX_UNREPORTED_REJECTIONS: u32 = MAX_ATTEMPTS;
 /// The attempt limit of a message that is not sent again.
 const NO_MORE_ATTEMPTS: u32 = 0;
-
-/// A NOTIFY message to deliver. The message ID and the signature are added when it is sent.
-#[derive(Debug)]
-pub(super) struct NotifyMessage {
-    pub(super) id: ZoneId,
-    /// `None` for a zone of the cluster.
-    pub(super) project: Option<ProjectId>,
-    pub(super) zone: DnsName,
-    pub(super) serial: u32,
-    /// The encoded message, with the ID 0 and no signature.
-    pub(super) wire: Vec<u8>,
-    pub(super) key: Option<Arc<tsig::Key>>,
-    /// Whether a catalog zone lists the zone.
-    pub(super) is_catalog_member: bool,
-}
 
 /// A secondary that rejected a zone's last NOTIFY.
 #[derive(Clone, Debug, PartialEq, Eq)]
