@@ -140,7 +140,7 @@ fn kind_of_cause(cause: &(dyn std::error::Error + 'static)) -> Option<ErrorKind>
 }
 
 /// Returns the hint and the request ID from the error chain, if it has them.
-fn hint_and_request_id(error: &anyhow::Error) -> (Option<String>, Option<String>) {
+pub(crate) fn hint_and_request_id(error: &anyhow::Error) -> (Option<String>, Option<String>) {
     for cause in error.chain() {
         if let Some(failure) = cause.downcast_ref::<Failure>() {
             return (failure.hint.clone(), None);

@@ -2,6 +2,8 @@
 //!
 //! Covers: flashdns-server, flashdns-core, flashdns-client, hearth::dns
 
+mod agreement;
+
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Child, Stdio};
@@ -33,7 +35,7 @@ zone "copy.test" { type slave; masters port 5455 { 127.0.0.1 key xfr; }; };
 /// PowerDNS's settings. The spaces become line breaks in `pdns.conf`.
 const PDNS_CONF: &str = "launch=gsqlite3 gsqlite3-dnssec=yes gsqlite3-database=pdns.db gsqlite3-pragma-synchronous=0 \
     local-address=127.0.0.1 local-port=5455 api=yes api-key=key webserver-port=5456 security-poll-suffix= \
-    disable-syslog=yes socket-dir=. dnsupdate=yes";
+    disable-syslog=yes socket-dir=. dnsupdate=yes autosecondary=yes";
 
 const FLASHDNS_PORT: u16 = 5300;
 const BIND_PORT: u16 = 5454;
@@ -184,6 +186,9 @@ fn bind_and_powerdns_are_imported_with_keys_and_access_rules() -> Result<()> {
         Requirement::Program("delv", "bind9-dnsutils"),
         Requirement::Program("named", "bind9"),
         Requirement::Program("pdns_server", "pdns-server"),
+        Requirement::Program("dnssec-signzone", "bind9-utils"),
+        Requirement::Program("nsd", "nsd"),
+        Requirement::Program("unbound", "unbound"),
     ];
     Platform::scenario(&needs, |platform| {
         platform.up_command("--only dns").ok()?;
@@ -193,7 +198,8 @@ fn bind_and_powerdns_are_imported_with_keys_and_access_rules() -> Result<()> {
         };
         fixture.write_config_files()?;
         let _powerdns = import_from_powerdns(&fixture).context("PowerDNS")?;
-        import_from_bind(&fixture).context("BIND")
+        import_from_bind(&fixture).context("BIND")?;
+        agreement::check(platform)
     })
 }
 
@@ -210,12 +216,33 @@ fn import_from_powerdns(fixture: &ImportFixture<'_>) -> Result<Daemon> {
     };
 
     // A dry run creates nothing.
-    ensure!(import("--dry-run")? == "copy.created shop.created");
+    ensure!(import("--dry-run")? == "copy.created legacy.created nosep.failed shop.created");
     fixture
         .platform
         .hearth("dns zone show shop.test")
         .expect_failure()?;
     fixture.platform.hearth("dns key show xfr").expect_failure()?;
+
+    // A zone whose keys are refused is not served unsigned. One that the API cannot return is transferred.
+    ensure!(import("--zones legacy.test,nosep.test")? == "legacy.created nosep.failed");
+    ensure!(dig(FLASHDNS_PORT, "nosep.test SOA")?.is_empty());
+    ensure!(dig(FLASHDNS_PORT, "www.legacy.test TXT")? == dig(POWERDNS_PORT, "www.legacy.test TXT")?);
+    let words = "dns import-server --powerdns http://127.0.0.1:5456 --api-key-file api-key --dry-run";
+    let output = fixture
+        .platform
+        .hearth(words)
+        .dir(&fixture.directory)
+        .expect_failure()?;
+    let reports = [
+        "they were transferred",
+        "account `sales`",
+        "flags 257",
+        "settings not imported: autosecondary",
+    ];
+    ensure!(
+        reports.iter().all(|text| output.stderr.contains(text)),
+        "{output}"
+    );
 
     // The import keeps the DNSSEC key, and a second import changes nothing.
     ensure!(import("--zones shop.test")? == "shop.created");
@@ -242,7 +269,8 @@ fn import_from_powerdns(fixture: &ImportFixture<'_>) -> Result<Daemon> {
 }
 
 /// Gives PowerDNS the plain zone `copy.test` and the signed zone `shop.test`. The TSIG key `xfr` may transfer
-/// both, and the key `acme` may update `shop.test`.
+/// both, and the key `acme` may update `shop.test`. `legacy.test` has a TXT record without quotes, and the only
+/// key of `nosep.test` lacks the SEP flag.
 fn create_powerdns_database(fixture: &ImportFixture<'_>) -> Result<()> {
     let schema = fs::read("/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql")?;
     fixture.command("sqlite3", "pdns.db").stdin(schema).ok()?;
@@ -250,6 +278,10 @@ fn create_powerdns_database(fixture: &ImportFixture<'_>) -> Result<()> {
         "load-zone copy.test zone",
         "load-zone shop.test zone",
         "secure-zone shop.test",
+        "load-zone legacy.test zone",
+        "set-account legacy.test sales",
+        "load-zone nosep.test zone",
+        "add-zone-key nosep.test zsk active ecdsa256",
         &format!("import-tsig-key xfr hmac-sha256 {TSIG_SECRET}"),
         &format!("import-tsig-key acme hmac-sha256 {TSIG_SECRET}"),
         "set-meta copy.test TSIG-ALLOW-AXFR xfr",
@@ -262,6 +294,8 @@ fn create_powerdns_database(fixture: &ImportFixture<'_>) -> Result<()> {
             .words(command)
             .ok()?;
     }
+    let unquote = "UPDATE records SET content = 'v=spf1 -all' WHERE name = 'www.legacy.test';";
+    fixture.command("sqlite3", "pdns.db").stdin(unquote).ok()?;
     Ok(())
 }
 
@@ -286,11 +320,13 @@ fn check_import_while_bind_runs(fixture: &ImportFixture<'_>) -> Result<()> {
     let bind_serial = serial(BIND_PORT, "signed.test")?;
 
     // `localhost` is skipped, because it is one of BIND's standard local zones. `dynamic.test` fails because
-    // the update above is still only in its journal, and `office.test` because it restricts queries.
+    // the update above is still only in its journal.
     let summary = fixture.import("--named-conf named.conf")?;
     ensure!(
-        summary == "localhost.skipped copy.created dynamic.failed office.failed plain.created signed.created"
+        summary
+            == "localhost.skipped copy.created dynamic.failed office.created plain.created signed.created"
     );
+    ensure!(dig(FLASHDNS_PORT, "office.test SOA")?.is_empty());
 
     // Importing the zone file by itself also notices the journal, and says how to flush it.
     let single_zone_import = fixture
@@ -311,7 +347,7 @@ fn check_import_while_bind_runs(fixture: &ImportFixture<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Imports the two zones that failed in [`check_import_while_bind_runs`], `dynamic.test` and `office.test`.
+/// Imports `dynamic.test`, which failed in [`check_import_while_bind_runs`], and publishes `office.test`.
 fn check_import_after_bind_has_stopped(fixture: &ImportFixture<'_>) -> Result<()> {
     let import = |words| fixture.import(&format!("--named-conf named.conf {words}"));
 
@@ -323,11 +359,12 @@ fn check_import_after_bind_has_stopped(fixture: &ImportFixture<'_>) -> Result<()
     ensure!(import("--zones dynamic.test")? == "dynamic.failed");
     fixture.platform.hearth("dns key delete dhcp").ok()?;
 
-    // Now both zones are imported: `--publish-restricted` accepts that `office.test` becomes public.
+    // Now the zone is imported, and `--publish-restricted` removes the restriction of `office.test`.
     // `signed.test` keeps its records and so counts as unchanged, but gets a higher serial.
     let expected =
-        "localhost.skipped copy.unchanged dynamic.created office.created plain.unchanged signed.unchanged";
-    ensure!(import("--publish-restricted")? == expected);
+        "localhost.skipped copy.unchanged dynamic.created office.replaced plain.unchanged signed.unchanged";
+    ensure!(import("--publish-restricted --replace")? == expected);
+    ensure!(serial(FLASHDNS_PORT, "office.test")? == 7);
     ensure!(serial(FLASHDNS_PORT, "signed.test")? > RAISED_SERIAL);
 
     // `dynamic.test` has the record from the journal. The key `dhcp` may update only that zone, and may not

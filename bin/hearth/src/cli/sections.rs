@@ -286,9 +286,9 @@ pub(super) const PAGES: &[Page] = &[
             ("Secondary zone", "primaries key catalog"),
             (
                 "Zone transfers",
-                "allow-transfer transfer-keys notify notify-key notify-nameservers producer member-of",
+                "allow-transfer transfer-keys transfer-peer-keys notify notify-key notify-peer-keys notify-nameservers producer member-of",
             ),
-            ("Dynamic updates", "update-keys allow-update"),
+            ("Dynamic updates", "update-keys update-policy allow-update"),
             LABELS,
         ],
         commands: &[
@@ -306,6 +306,23 @@ pub(super) const PAGES: &[Page] = &[
             ),
             ("dns zone promote", &["office.example --unsigned"]),
         ],
+    },
+    Page {
+        sections: &[
+            (
+                "From BIND",
+                "named-conf root directory view publish-restricted open-transfers",
+            ),
+            ("From PowerDNS", "powerdns api-key-file axfr"),
+            ("Import", "zones replace dry-run"),
+        ],
+        commands: &[(
+            "dns import-server",
+            &[
+                "--named-conf /etc/bind/named.conf --dry-run",
+                "--powerdns http://127.0.0.1:8081 --api-key-file pdns.key",
+            ],
+        )],
     },
     Page {
         sections: &[

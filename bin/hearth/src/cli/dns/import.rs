@@ -47,18 +47,27 @@ pub(crate) struct ImportServerArgs {
     /// Look up BIND's absolute paths below this directory: its chroot, or a copy of the server's files
     #[arg(long, value_name = "DIRECTORY", conflicts_with = "powerdns")]
     pub(crate) root: Option<PathBuf>,
-    /// The view to import, if BIND has several
+    /// The directory in which BIND starts [default: --root, or else that of named.conf]
+    #[arg(long, value_name = "DIRECTORY", conflicts_with = "powerdns")]
+    pub(crate) directory: Option<PathBuf>,
+    /// Import only this view of BIND, and serve it to all clients [default: each view to its own clients]
     #[arg(long, value_name = "NAME", conflicts_with = "powerdns")]
     pub(crate) view: Option<String>,
-    /// Also import zones that BIND serves only to some clients; everyone who reaches FlashDNS can query them
+    /// Ignore allow-query, and the clients of a single view; everyone who reaches FlashDNS can query the zones
     #[arg(long, conflicts_with = "powerdns")]
     pub(crate) publish_restricted: bool,
+    /// Let everyone transfer the zones that have no allow-transfer, as BIND before 9.20 does
+    #[arg(long, conflicts_with = "powerdns")]
+    pub(crate) open_transfers: bool,
     /// PowerDNS's API, such as `http://127.0.0.1:8081`
     #[arg(long, value_name = "URL", requires = "api_key_file")]
     pub(crate) powerdns: Option<reqwest::Url>,
     /// File with PowerDNS's API key; - reads standard input
     #[arg(long, value_name = "FILE", conflicts_with = "named_conf")]
     pub(crate) api_key_file: Option<PathBuf>,
+    /// Transfer the zones that PowerDNS's API cannot return from this server [default: the API's host, at local-port]
+    #[arg(long, value_name = "SERVER", conflicts_with = "named_conf")]
+    pub(crate) axfr: Option<String>,
     /// Only these zones, separated by commas
     #[arg(long, value_delimiter = ',', value_name = "ZONE", value_parser = flashdns_core::user_input::parse_zone)]
     pub(crate) zones: Vec<flashdns_core::DnsName>,

@@ -20,7 +20,7 @@ pub(crate) enum Dns {
     Zones,
     /// Manage primary and secondary zones
     #[command(subcommand)]
-    Zone(DnsZone),
+    Zone(Box<DnsZone>),
     /// Manage records
     #[command(subcommand)]
     Record(DnsRecord),
@@ -180,7 +180,7 @@ pub(crate) enum DnsKey {
         /// Allow zone transfers
         #[arg(long)]
         transfer: bool,
-        /// Grant nothing until a zone lists the key in --transfer-keys or --update-keys
+        /// Grant nothing until a zone lists the key in an option such as --transfer-keys or --update-keys
         #[arg(long)]
         listed_only: bool,
         /// Limit the key to the zones of the project

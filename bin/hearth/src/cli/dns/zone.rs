@@ -117,6 +117,12 @@ pub(crate) struct ZoneOptions {
     /// TSIG key that signs NOTIFY messages
     #[arg(long, value_name = "NAME")]
     pub(crate) notify_key: Option<String>,
+    /// TSIG keys that may transfer the zone only from a network, separated by commas
+    #[arg(long, value_delimiter = ',', value_name = "NETWORK=KEY")]
+    pub(crate) transfer_peer_keys: Option<Vec<String>>,
+    /// TSIG keys that sign the NOTIFY messages to a network in place of --notify-key, separated by commas
+    #[arg(long, value_delimiter = ',', value_name = "NETWORK=KEY")]
+    pub(crate) notify_peer_keys: Option<Vec<String>>,
     /// Also notify the servers in the zone's NS records
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub(crate) notify_nameservers: Option<bool>,
@@ -131,6 +137,9 @@ pub(crate) struct ZoneOptions {
     /// TSIG keys created with --listed-only that may update the zone, separated by commas
     #[arg(long, value_delimiter = ',', value_name = "NAME")]
     pub(crate) update_keys: Option<Vec<String>>,
+    /// Rules that limit TSIG keys to names and types, separated by commas, such as 'grant certbot zonesub TXT'
+    #[arg(long, value_delimiter = ',', value_name = "RULE")]
+    pub(crate) update_policy: Option<Vec<String>>,
     /// Networks that signed dynamic updates must come from, separated by commas [default: any]
     #[arg(long, value_delimiter = ',', value_name = "NETWORK")]
     pub(crate) allow_update: Option<Vec<String>>,

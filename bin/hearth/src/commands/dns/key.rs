@@ -43,7 +43,7 @@ impl Row for KeyDetails {
 
 /// Creates a key. A server may refuse the ordinary access token for this, because a key outlives the token.
 /// The request is then repeated with a token for creating DNS keys, which needs a recent sign-in.
-pub(super) async fn create(
+async fn create(
     env: &Env,
     client: &DnsClient,
     key: &CreateKey,
@@ -97,7 +97,8 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsKey) -> Resul
             key.types = types;
             key.labels = labels.parse()?;
             if secret_stdin {
-                key.secret = Some(secret_from_stdin()?);
+                // Base64 has no whitespace, but a secret that was copied or wrapped often does.
+                key.secret = Some(secret_from_stdin()?.split_whitespace().collect());
             }
             if project_only {
                 key.project = Some(env.project()?);

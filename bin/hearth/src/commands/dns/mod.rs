@@ -23,7 +23,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.context.flashdns().await?;
     match command {
         Command::Zones => zone::run(env, &client, DnsZone::List).await,
-        Command::Zone(command) => zone::run(env, &client, command).await,
+        Command::Zone(command) => zone::run(env, &client, *command).await,
         Command::Record(command) => record::run(env, &client, command).await,
         Command::Key(command) => key::run(env, &client, command).await,
         Command::Export(args) => import::export(env, args).await,

@@ -106,11 +106,14 @@ fn show(env: &Env, zone: &ZoneDetails) -> Result<()> {
             ),
             ("allow query", primary.allow_query.join(", ")),
             ("update keys", primary.update_keys.join(", ")),
+            ("update policy", primary.update_policy.join(", ")),
             ("allow update", primary.allow_update.join(", ")),
             ("allow transfer", primary.allow_transfer.join(", ")),
             ("transfer keys", primary.transfer_keys.join(", ")),
+            ("transfer peer keys", primary.transfer_peer_keys.join(", ")),
             ("notify", primary.notify.join(", ")),
             ("notify key", primary.notify_key.clone().unwrap_or_default()),
+            ("notify peer keys", primary.notify_peer_keys.join(", ")),
             ("notify name servers", yes_or_empty(primary.notify_nameservers)),
             ("catalog of", catalog_of.to_owned()),
             ("member of", member_of),
@@ -123,8 +126,10 @@ fn show(env: &Env, zone: &ZoneDetails) -> Result<()> {
             ("allow query", secondary.allow_query.join(", ")),
             ("allow transfer", secondary.allow_transfer.join(", ")),
             ("transfer keys", secondary.transfer_keys.join(", ")),
+            ("transfer peer keys", secondary.transfer_peer_keys.join(", ")),
             ("notify", secondary.notify.join(", ")),
             ("notify key", secondary.notify_key.clone().unwrap_or_default()),
+            ("notify peer keys", secondary.notify_peer_keys.join(", ")),
             ("notify name servers", yes_or_empty(secondary.notify_nameservers)),
         ]);
     }
@@ -157,6 +162,9 @@ fn to_zone_update(options: ZoneOptions) -> ZoneUpdate {
     update.transfer_keys = clean_list(options.transfer_keys);
     update.notify = clean_list(options.notify);
     update.notify_key = options.notify_key;
+    update.transfer_peer_keys = clean_list(options.transfer_peer_keys);
+    update.notify_peer_keys = clean_list(options.notify_peer_keys);
+    update.update_policy = clean_list(options.update_policy);
     update.notify_nameservers = options.notify_nameservers;
     // The argument parser accepts only `project` and `assigned`.
     update.producer = options.producer.map(|scope| {

@@ -49,6 +49,59 @@ fn dnssec_key(arguments: &str) -> Value {
     json!({"dnskey": read("key"), "private_key": read("private")})
 }
 
+/// Returns the ways to spoil a request: a JSON pointer and its value, then the status and a part of the error.
+/// Another tenant must have the key `taken`.
+fn faults() -> Vec<(&'static str, Value, u16, &'static str)> {
+    let many_networks = Vec::from_iter((0..65).map(|host| format!("192.0.2.{host}")));
+    let short_key = with(&tsig_key("short"), "/secret", json!("AAAA"));
+    vec![
+        (
+            "/primary/dnssec_keys",
+            json!([dnssec_key("-q -a ECDSAP256SHA256")]),
+            400,
+            "flags 257",
+        ),
+        (
+            "/primary/dnssec_keys",
+            json!([dnssec_key("-q -a RSASHA256 -b 1024 -f KSK")]),
+            400,
+            "2048 bits",
+        ),
+        ("/primary/file", json!("www 60 A 192.0.2.1"), 400, "no SOA"),
+        ("/options/allow_transfer", json!(many_networks), 400, "at most 64"),
+        (
+            "/options/update_policy",
+            json!(["grant xfer self ."]),
+            400,
+            "`self` is not supported",
+        ),
+        (
+            "/options/notify_peer_keys",
+            json!(["192.0.2.1=missing"]),
+            400,
+            "no key `missing.`",
+        ),
+        (
+            "/options/notify",
+            json!(["127.0.0.1"]),
+            403,
+            "local to the cluster",
+        ),
+        (
+            "/tsig_keys",
+            json!([tsig_key("xfer"), tsig_key("taken")]),
+            409,
+            "another owner",
+        ),
+        (
+            "/tsig_keys",
+            json!([tsig_key("xfer"), short_key]),
+            400,
+            "tsig-keygen",
+        ),
+    ]
+}
+
 impl ZoneFixture {
     /// Returns all of FlashDNS's zones and keys in Chainfire.
     async fn stored_state(&self) -> Vec<(String, i64)> {
@@ -104,54 +157,7 @@ async fn a_primary_zone_moves_whole_or_not_at_all() {
     let keys = json!([dnssec_key("-q -a RSASHA256 -b 2048 -f KSK"), weak_zsk]);
     let signed = with(&request(), "/primary/dnssec_keys", keys);
     fixture.create_key("q-admin", json!({"name": "taken"})).await;
-    let many_networks = Vec::from_iter((0..65).map(|host| format!("192.0.2.{host}")));
-    let short_key = with(&tsig_key("short"), "/secret", json!("AAAA"));
-    let faults = [
-        (
-            "/primary/dnssec_keys",
-            json!([dnssec_key("-q -a ECDSAP256SHA256")]),
-            400,
-            "flags 257",
-        ),
-        (
-            "/primary/dnssec_keys",
-            json!([dnssec_key("-q -a RSASHA256 -b 1024 -f KSK")]),
-            400,
-            "2048 bits",
-        ),
-        ("/primary/file", json!("www 60 A 192.0.2.1"), 400, "no SOA"),
-        ("/options/allow_transfer", json!(many_networks), 400, "at most 64"),
-        (
-            "/options/update_policy",
-            json!(["grant xfer self ."]),
-            400,
-            "`self` is not supported",
-        ),
-        (
-            "/options/notify_peer_keys",
-            json!(["192.0.2.1=missing"]),
-            400,
-            "no key `missing.`",
-        ),
-        (
-            "/options/notify",
-            json!(["127.0.0.1"]),
-            403,
-            "local to the cluster",
-        ),
-        (
-            "/tsig_keys",
-            json!([tsig_key("xfer"), tsig_key("taken")]),
-            409,
-            "another owner",
-        ),
-        (
-            "/tsig_keys",
-            json!([tsig_key("xfer"), short_key]),
-            400,
-            "tsig-keygen",
-        ),
-    ];
+    let faults = faults();
     for (pointer, value, status, expected) in faults.clone() {
         fixture
             .assert_migration_refused(&with(&signed, pointer, value), status, expected)

@@ -55,7 +55,7 @@ async fn read_message(stream: &mut TcpStream) -> std::io::Result<Vec<u8>> {
 }
 
 /// Sends the AXFR query, signed with `key` if there is one, and returns the reply as the text of a zone file.
-async fn receive(apex: DnsName, server: &str, key: Option<Key>) -> Result<String> {
+pub(super) async fn receive(apex: DnsName, server: &str, key: Option<Key>) -> Result<String> {
     let mut stream = timeout(TIMEOUT, connect(server))
         .await
         .context("the connection timed out")??;

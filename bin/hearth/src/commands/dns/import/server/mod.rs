@@ -1,13 +1,10 @@
 //! `hearth dns import-server`: imports the zones of a BIND or PowerDNS server one at a time, and reports the
-//! result for each.
+//! result for each. A zone is imported whole or not at all.
 //!
 //! An access rule that FlashDNS cannot express is omitted and reported. It is never replaced by a more
 //! permissive rule.
 
 mod bind;
-mod bind_access;
-mod bind_keys;
-mod named_conf;
 mod powerdns;
 mod source;
 mod target;
@@ -17,20 +14,33 @@ use flashdns_core::{DnsName, user_input};
 use hearth_types::ErrorKind;
 use serde::Serialize;
 
+use self::source::SourceVersion;
 use self::target::{Outcome, Target};
 use crate::cli::dns::import::ImportServerArgs;
 use crate::commands::env::Env;
-use crate::failure::{fail, invalid_argument, kind};
+use crate::failure::{fail, hint_and_request_id, invalid_argument, kind};
 use crate::output::{Format, Row, note};
 
 #[derive(Serialize)]
 struct ZoneReport {
     zone: String,
+    // Set for a version of a zone that only the clients of a view get.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    view: Option<String>,
     // Empty for a zone that was skipped or could not be read.
     kind: &'static str,
     result: Outcome,
     dry_run: bool,
     notes: Vec<String>,
+}
+
+impl ZoneReport {
+    fn label(&self) -> String {
+        match &self.view {
+            Some(view) => format!("{} (view {view})", self.zone),
+            None => self.zone.clone(),
+        }
+    }
 }
 
 impl Row for ZoneReport {
@@ -44,7 +54,7 @@ impl Row for ZoneReport {
             ""
         };
         let result = format!("{prefix}{:?}", self.result).to_lowercase();
-        vec![self.zone.clone(), self.kind.to_owned(), result]
+        vec![self.label(), self.kind.to_owned(), result]
     }
 }
 
@@ -53,17 +63,42 @@ enum SourceServer {
     PowerDns(powerdns::PowerDns),
 }
 
+impl SourceServer {
+    async fn read_versions(&self, name: &DnsName) -> Vec<SourceVersion> {
+        match self {
+            Self::Bind(server) => server.read_versions(name),
+            Self::PowerDns(server) => {
+                let mut notes = Vec::new();
+                let zone = server.read_zone(name, &mut notes).await;
+                vec![SourceVersion {
+                    view: None,
+                    zone,
+                    notes,
+                }]
+            }
+        }
+    }
+
+    /// Lists the server's settings that have had no effect on the zones that were read.
+    fn unused_settings(&self) -> Vec<String> {
+        match self {
+            Self::Bind(server) => server.unused_settings(),
+            Self::PowerDns(server) => server.unused_settings(),
+        }
+    }
+}
+
 /// Opens the old server, and returns it with the zones to import, in order.
 async fn open_source(args: &ImportServerArgs) -> Result<(SourceServer, Vec<DnsName>)> {
     let (source, mut names) = if let Some(url) = &args.powerdns
         && let Some(key_file) = &args.api_key_file
     {
-        let server = powerdns::PowerDns::open(url, key_file).await?;
+        let server = powerdns::PowerDns::open(url, key_file, args.axfr.clone()).await?;
         let names = Vec::from_iter(server.zones.keys().cloned());
         (SourceServer::PowerDns(server), names)
     } else {
         let server = bind::Bind::open(args).map_err(|error| invalid_argument(format!("{error:#}"), ""))?;
-        let names = Vec::from_iter(server.zones.keys().cloned());
+        let names = server.zone_names();
         (SourceServer::Bind(server), names)
     };
     if let Some(missing) = args.zones.iter().find(|zone| !names.contains(zone)) {
@@ -87,51 +122,68 @@ fn affects_all_zones(error: &anyhow::Error) -> bool {
     )
 }
 
+/// Imports one version of a zone. Fails only if the whole import should stop.
+async fn import_version(
+    target: &mut Target<'_>,
+    name: &DnsName,
+    version: SourceVersion,
+    dry_run: bool,
+) -> Result<ZoneReport> {
+    let mut report = ZoneReport {
+        // Show a classless reverse zone (RFC 2317) with its slash instead of the escape `\047`.
+        zone: user_input::unescape_classless(&name.to_string()),
+        view: version.view,
+        kind: "",
+        result: Outcome::Failed,
+        dry_run,
+        notes: version.notes,
+    };
+    let imported = match version.zone {
+        Ok(Some(zone)) => {
+            report.kind = zone.contents.kind();
+            target.import(&name.to_string(), zone, &mut report.notes).await
+        }
+        Ok(None) => Ok(Outcome::Skipped),
+        Err(error) => Err(error),
+    };
+    match imported {
+        Ok(result) => report.result = result,
+        Err(error) if affects_all_zones(&error) => {
+            return Err(error.context(format!("the import stopped at `{}`", report.zone)));
+        }
+        Err(error) => {
+            let (hint, _request_id) = hint_and_request_id(&error);
+            let advice = hint.map(|hint| format!("; {hint}")).unwrap_or_default();
+            report.notes.push(format!("failed: {error:#}{advice}"));
+        }
+    }
+    Ok(report)
+}
+
 pub(crate) async fn run(env: &Env, args: &ImportServerArgs) -> Result<()> {
     let (source, names) = open_source(args).await?;
     let mut target = Target::open(env, args).await?;
     let mut reports = Vec::new();
     for name in &names {
-        // Show a classless reverse zone (RFC 2317) with its slash instead of the escape `\047`.
-        let zone = user_input::unescape_classless(&name.to_string());
-        let mut notes = Vec::new();
-        // The readers return `None` for a zone that they skip.
-        let source_zone = match &source {
-            SourceServer::Bind(server) => server.read_zone(name, &mut notes),
-            SourceServer::PowerDns(server) => server.read_zone(name, &mut notes).await,
-        };
-        let zone_kind = match &source_zone {
-            Ok(Some(source_zone)) => source_zone.contents.kind(),
-            Ok(None) | Err(_) => "",
-        };
-        let imported = match source_zone {
-            Ok(Some(source_zone)) => target.import(&name.to_string(), source_zone, &mut notes).await,
-            Ok(None) => Ok(Outcome::Skipped),
-            Err(error) => Err(error),
-        };
-        let result = match imported {
-            Ok(result) => result,
-            Err(error) if affects_all_zones(&error) => {
-                env.out.list(&reports)?;
-                return Err(error.context(format!("the import stopped at `{zone}`")));
+        for version in source.read_versions(name).await {
+            let report = match import_version(&mut target, name, version, args.dry_run).await {
+                Ok(report) => report,
+                Err(error) => {
+                    env.out.list(&reports)?;
+                    return Err(error);
+                }
+            };
+            if env.out.format == Format::Table {
+                for text in &report.notes {
+                    note(format!("{}: {text}", report.label()));
+                }
             }
-            Err(error) => {
-                notes.push(format!("failed: {error:#}"));
-                Outcome::Failed
-            }
-        };
-        if env.out.format == Format::Table {
-            for text in &notes {
-                note(format!("{zone}: {text}"));
-            }
+            reports.push(report);
         }
-        reports.push(ZoneReport {
-            zone,
-            kind: zone_kind,
-            result,
-            dry_run: args.dry_run,
-            notes,
-        });
+    }
+    let unused = source.unused_settings();
+    if !unused.is_empty() {
+        note(format!("server settings not imported: {}", unused.join(", ")));
     }
 
     env.out.list(&reports)?;

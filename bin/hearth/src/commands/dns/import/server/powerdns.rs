@@ -8,10 +8,11 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use flashdns_client::dnssec::{Denial, DenialMode, ImportedKey};
 use flashdns_client::import::{ImportZone, MAX_IMPORT_BYTES};
-use flashdns_client::zones::{CreateZone, ZoneUpdate};
-use flashdns_core::DnsName;
+use flashdns_client::zones::ZoneUpdate;
+use flashdns_core::{DnsName, tsig};
 use hearth_service::rest::segment;
 use hearth_types::ErrorKind;
 use reqwest::redirect::Policy;
@@ -20,8 +21,10 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::source::{
-    SourceContents, SourceZone, normalize_key_name, normalize_network, referenced_key_names, tsig_key,
+    SourceContents, SourceZone, normalize_key_name, parse_network, referenced_key_names,
+    report_nsec3_parameters, tsig_key,
 };
+use crate::commands::dns::import::axfr;
 use crate::commands::input::{fetch, secret_file};
 use crate::failure::fail;
 
@@ -38,6 +41,41 @@ const AUTOMATIC_METADATA_KINDS: [&str; 8] = [
     "PRESIGNED",
     "NOTIFY-DNSUPDATE",
 ];
+
+/// The settings that change what PowerDNS serves or accepts and that are not imported, with their defaults. The
+/// API lists all settings, so it does not show which ones pdns.conf has.
+const UNIMPORTED_SETTINGS: [(&str, &str); 18] = [
+    ("autosecondary", "no"),
+    ("superslave", "no"),
+    ("allow-notify-from", "0.0.0.0/0,::/0"),
+    ("allow-unsigned-notify", "yes"),
+    ("trusted-notification-proxy", ""),
+    ("forward-notify", ""),
+    ("secondary-do-renotify", "no"),
+    ("slave-renotify", "no"),
+    ("axfr-lower-serial", "no"),
+    ("enable-lua-records", "no"),
+    ("enable-gss-tsig", "no"),
+    ("edns-subnet-processing", "no"),
+    ("proxy-protocol-from", ""),
+    ("lua-axfr-script", ""),
+    ("lua-prequery-script", ""),
+    (UPDATE_SCRIPT, ""),
+    ("default-catalog-zone", ""),
+    ("direct-dnskey", "no"),
+];
+/// The script that decides about dynamic updates in place of all other settings.
+const UPDATE_SCRIPT: &str = "lua-dnsupdate-policy-script";
+/// How a transfer shows PowerDNS's LUA records.
+const LUA_TYPE: &str = "TYPE65402";
+
+/// PowerDNS has answered a request with an error.
+#[derive(Debug, thiserror::Error)]
+#[error("PowerDNS answered the request for `{path}` with {status}")]
+struct Refusal {
+    path: String,
+    status: StatusCode,
+}
 
 /// A zone's own settings, which PowerDNS calls metadata: the values of each kind, such as `ALSO-NOTIFY`.
 type Metadata = BTreeMap<String, Vec<String>>;
@@ -59,11 +97,13 @@ struct ZoneResponse {
     kind: String,
     dnssec: bool,
     masters: Vec<String>,
-    rrsets: Vec<RrSet>,
+    // Absent if the request leaves the records out.
+    rrsets: Option<Vec<RrSet>>,
     serial: u32,
     // The serial that PowerDNS serves, after it has applied `SOA-EDIT` to the stored one.
     edited_serial: Option<u32>,
     catalog: Option<String>,
+    account: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -111,6 +151,8 @@ pub(super) struct PowerDns {
     http: reqwest::Client,
     url: Url,
     api_key: String,
+    /// Where PowerDNS serves zone transfers, if the user has said so.
+    transfer_server: Option<String>,
 }
 
 /// Normalizes a server address to `IP:PORT`.
@@ -139,7 +181,7 @@ fn take_metadata(metadata: &mut Metadata, kind: &str) -> Vec<String> {
 }
 
 impl PowerDns {
-    pub(super) async fn open(url: &Url, key_file: &Path) -> Result<Self> {
+    pub(super) async fn open(url: &Url, key_file: &Path, transfer_server: Option<String>) -> Result<Self> {
         // Accept the URL with or without the API's path, and keep a proxy's prefix before it.
         let prefix = url
             .path()
@@ -156,6 +198,7 @@ impl PowerDns {
                 .join(&format!("{prefix}/api/v1/servers/localhost/"))
                 .context("--powerdns must begin with http:// or https://")?,
             api_key: secret_file::load_text("API key file", key_file)?,
+            transfer_server,
         };
         for zone in server.get::<Vec<ZoneListEntry>>("zones?dnssec=false").await? {
             let name = zone
@@ -191,7 +234,10 @@ impl PowerDns {
                     "use `api-key` from pdns.conf",
                 ));
             }
-            status => bail!("PowerDNS answered the request for `{path}` with {status}"),
+            status => bail!(Refusal {
+                path: path.to_owned(),
+                status
+            }),
         }
 
         let mut body = Vec::new();
@@ -227,6 +273,88 @@ impl PowerDns {
             .any(|setting| setting.name == name && !["no", "off"].contains(&setting.value.as_str()))
     }
 
+    /// Lists the settings that are not imported and differ from their defaults.
+    pub(super) fn unused_settings(&self) -> Vec<String> {
+        let is_changed = |setting: &&Setting| {
+            let value = if setting.value == "off" {
+                "no"
+            } else {
+                &setting.value
+            };
+            let is_other_default =
+                |(name, default): &(&str, &str)| *name == setting.name && *default != value;
+            UNIMPORTED_SETTINGS.iter().any(is_other_default)
+        };
+        let mut names = Vec::from_iter(
+            self.settings
+                .iter()
+                .filter(is_changed)
+                .map(|setting| setting.name.clone()),
+        );
+        // An empty list is imported, as "no name servers", and so is the default.
+        let notified = self.setting("only-notify");
+        if !notified.is_empty() && notified != ["0.0.0.0/0", "::/0"] {
+            names.push("only-notify".to_owned());
+        }
+        names
+    }
+
+    /// Returns a zone, without its records if the API cannot return them. It fails on records that PowerDNS
+    /// serves all the same, such as a TXT record that the database has without quotes.
+    async fn get_zone(&self, zone_path: &str) -> Result<ZoneResponse> {
+        let is_caused_by_records = |refusal: &Refusal| {
+            matches!(
+                refusal.status,
+                StatusCode::INTERNAL_SERVER_ERROR | StatusCode::UNPROCESSABLE_ENTITY
+            )
+        };
+        match self.get(zone_path).await {
+            Err(error) if error.downcast_ref().is_some_and(is_caused_by_records) => {
+                let details = self.get(&format!("{zone_path}?rrsets=false")).await;
+                details.context("`pdnsutil check-zone` shows what is wrong with the zone")
+            }
+            result => result,
+        }
+    }
+
+    async fn get_tsig_key(&self, name: &str) -> Result<TsigKey> {
+        self.get(&format!("tsigkeys/{}", segment(name))).await
+    }
+
+    /// Gets a zone's records by a transfer, which is signed if the zone has a key for that.
+    async fn transfer_records(&self, name: &DnsName, metadata: &Metadata) -> Result<ImportZone> {
+        let port = self
+            .setting("local-port")
+            .pop()
+            .unwrap_or_else(|| DNS_PORT.to_string());
+        let default_server = format!("{}:{port}", self.url.host_str().unwrap_or_default());
+        let server = self.transfer_server.as_ref().unwrap_or(&default_server);
+        let mut key = None;
+        if let Some(key_name) = metadata.get("TSIG-ALLOW-AXFR").and_then(|names| names.first()) {
+            let stored = self.get_tsig_key(&normalize_key_name(key_name)?).await?;
+            let algorithm = tsig::Algorithm::from_name(&stored.algorithm)
+                .with_context(|| format!("the algorithm of the key `{key_name}` is not supported"))?;
+            let secret = STANDARD.decode(&stored.key).ok();
+            let secret =
+                secret.with_context(|| format!("the secret of the key `{key_name}` is not base64"))?;
+            key = Some(tsig::Key::new(key_name.parse()?, algorithm, &secret));
+        }
+        let mut records = ImportZone::default();
+        records.file = axfr::receive(name.clone(), server, key).await.map_err(|error| {
+            fail(
+                ErrorKind::FailedPrecondition,
+                format!("PowerDNS's API cannot return its records, and a transfer from `{server}` failed: {error:#}"),
+                "correct what `pdnsutil check-zone` reports, add this machine to `allow-axfr-ips`, or name the server with --axfr",
+            )
+        })?;
+        let is_lua_record = |line: &str| line.split_whitespace().take(4).any(|word| word == LUA_TYPE);
+        ensure!(
+            !records.file.lines().any(is_lua_record),
+            "it has LUA records, which FlashDNS does not run"
+        );
+        Ok(records)
+    }
+
     /// Reads one zone. Returns `None` if the zone is skipped, and adds the reason to `notes`.
     pub(super) async fn read_zone(
         &self,
@@ -235,7 +363,7 @@ impl PowerDns {
     ) -> Result<Option<SourceZone>> {
         let zone_id = self.zones.get(name).context("the zone is not listed")?;
         let zone_path = format!("zones/{}", segment(zone_id));
-        let details: ZoneResponse = self.get(&zone_path).await?;
+        let details = self.get_zone(&zone_path).await?;
         let entries: Vec<MetadataEntry> = self.get(&format!("{zone_path}/metadata")).await?;
         let mut metadata: Metadata = entries
             .into_iter()
@@ -246,6 +374,7 @@ impl PowerDns {
         // The catalog zone (RFC 9432) of which this zone is a member. A catalog's own kind is `producer` on
         // the server that generates it, and `consumer` on a server that transfers it.
         let catalog = details.catalog.as_ref().filter(|name| !name.is_empty());
+        let mut options = ZoneUpdate::default();
         let contents = match (kind.as_str(), catalog) {
             ("producer", _) => {
                 notes.push(
@@ -259,20 +388,26 @@ impl PowerDns {
                 return Ok(None);
             }
             ("slave" | "secondary" | "consumer", _) => {
-                let mut secondary = secondary_zone(name, &details, &mut metadata)?;
-                secondary.catalog = kind == "consumer";
-                SourceContents::Secondary(Box::new(secondary))
+                options.primaries = Some(server_addresses(&details.masters)?);
+                let key_names = take_metadata(&mut metadata, "AXFR-MASTER-TSIG");
+                options.key = normalize_key_names(&key_names)?.into_iter().next();
+                SourceContents::Secondary {
+                    is_catalog: kind == "consumer",
+                }
             }
             ("native" | "master" | "primary", _) => {
                 if let Some(catalog) = catalog {
                     notes.push(format!("not imported: its membership in the catalog `{catalog}`"));
                 }
-                self.read_primary(&zone_path, &details, &metadata, notes).await?
+                self.read_primary(name, &zone_path, &details, &metadata, notes)
+                    .await?
             }
             (other, _) => bail!("unknown zone kind `{other}`"),
         };
 
-        let mut options = ZoneUpdate::default();
+        if let Some(account) = details.account.as_ref().filter(|account| !account.is_empty()) {
+            notes.push(format!("not imported: its account `{account}`"));
+        }
         self.set_transfer_options(&mut options, &mut metadata, notes)?;
         self.set_notify_options(&mut options, &mut metadata)?;
         if matches!(contents, SourceContents::Primary { .. }) {
@@ -282,8 +417,8 @@ impl PowerDns {
         options.notify_nameservers = Some(self.notifies_nameservers(&kind));
 
         let mut tsig_keys = Vec::new();
-        for key_name in referenced_key_names(&contents, &options) {
-            let key: TsigKey = self.get(&format!("tsigkeys/{}", segment(&key_name))).await?;
+        for key_name in referenced_key_names(&options) {
+            let key = self.get_tsig_key(&key_name).await?;
             tsig_keys.push(tsig_key(&key_name, &key.algorithm, &key.key));
         }
         Ok(Some(SourceZone {
@@ -296,6 +431,7 @@ impl PowerDns {
     /// Reads the records of a primary zone, and its DNSSEC keys if it is signed.
     async fn read_primary(
         &self,
+        name: &DnsName,
         zone_path: &str,
         details: &ZoneResponse,
         metadata: &Metadata,
@@ -309,13 +445,24 @@ impl PowerDns {
         let mut denial = Denial::new(denial_mode);
         // In narrow mode, PowerDNS hides the zone's names by signing each denial.
         denial.chain = !metadata.contains_key("NSEC3NARROW");
+        for parameters in metadata.get("NSEC3PARAM").into_iter().flatten() {
+            report_nsec3_parameters(parameters, notes);
+        }
+        let records = match &details.rrsets {
+            Some(rrsets) => zone_file(rrsets, notes)?,
+            None => {
+                let records = self.transfer_records(name, metadata).await?;
+                notes.push("PowerDNS's API cannot return its records, so they were transferred; comments and disabled records are not imported".to_owned());
+                records
+            }
+        };
         let signing = if details.dnssec {
-            Some((self.signing_keys(zone_path).await?, denial))
+            Some((self.signing_keys(zone_path, notes).await?, denial))
         } else {
             None
         };
         Ok(SourceContents::Primary {
-            records: zone_file(&details.rrsets, notes)?,
+            records,
             signing,
             served_serial: details.edited_serial.filter(|edited| *edited != details.serial),
         })
@@ -331,7 +478,7 @@ impl PowerDns {
     }
 
     /// Returns the zone's published keys. Only the active ones get their private key, so only they will sign.
-    async fn signing_keys(&self, zone_path: &str) -> Result<Vec<ImportedKey>> {
+    async fn signing_keys(&self, zone_path: &str, notes: &mut Vec<String>) -> Result<Vec<ImportedKey>> {
         let mut keys = Vec::new();
         let cryptokeys: Vec<Cryptokey> = self.get(&format!("{zone_path}/cryptokeys")).await?;
         for cryptokey in cryptokeys {
@@ -347,6 +494,11 @@ impl PowerDns {
             let is_published = cryptokey.published.unwrap_or(true);
             if is_published {
                 keys.push(key);
+            } else {
+                notes.push(format!(
+                    "not imported: the unpublished DNSSEC key {}",
+                    cryptokey.id
+                ));
             }
         }
         ensure!(
@@ -380,8 +532,8 @@ impl PowerDns {
         let mut networks = Vec::new();
         let mut omitted = Vec::new();
         for client in clients {
-            match normalize_network(&client) {
-                Some(network) if !has_negation => networks.push(network),
+            match parse_network(&client) {
+                Some(network) if !has_negation => networks.push(network.to_string()),
                 _ => omitted.push(client),
             }
         }
@@ -417,6 +569,10 @@ impl PowerDns {
         if !self.is_enabled("dnsupdate") {
             return Ok(());
         }
+        if !self.setting(UPDATE_SCRIPT).is_empty() {
+            notes.push("not imported: dynamic updates, because a Lua script authorizes them".to_owned());
+            return Ok(());
+        }
         let mut clients = take_metadata(metadata, "ALLOW-DNSUPDATE-FROM");
         clients.extend(self.setting("allow-dnsupdate-from"));
         let key_names = take_metadata(metadata, "TSIG-ALLOW-DNSUPDATE");
@@ -431,17 +587,6 @@ impl PowerDns {
         }
         Ok(())
     }
-}
-
-fn secondary_zone(name: &DnsName, details: &ZoneResponse, metadata: &mut Metadata) -> Result<CreateZone> {
-    // `CreateZone::primary` only supplies defaults. With `primaries`, the zone is a secondary.
-    let mut secondary = CreateZone::primary(name.to_string(), None);
-    secondary.primaries = Some(server_addresses(&details.masters)?);
-    let key_names = take_metadata(metadata, "AXFR-MASTER-TSIG");
-    if let Some(key_name) = key_names.first() {
-        secondary.key = Some(normalize_key_name(key_name)?);
-    }
-    Ok(secondary)
 }
 
 fn report_remaining_metadata(metadata: Metadata, notes: &mut Vec<String>) {

@@ -2,6 +2,7 @@
 //! secrets.
 
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use anyhow::{Context as _, Result, bail, ensure};
 
@@ -14,18 +15,66 @@ const MAX_TOTAL_BYTES: usize = 32 << 20;
 const MIN_FILE_BYTES: usize = 512;
 /// Maximum nesting depth, counting both blocks and included files.
 const MAX_DEPTH: usize = 32;
+const WILDCARDS: [char; 3] = ['*', '?', '['];
 const DOS_END_OF_FILE: char = '\x1a';
 /// Stands for the keyword of the enclosing statement where there is none.
 const TOP_LEVEL: &str = "";
+/// The statements whose block has settings, each of which may be used or not. Other blocks are lists.
+const GROUPS: &str = "options view server key dnssec-policy";
+/// The statements whose second word is a name that tells them apart.
+const DEFINITIONS: &str = "view server key acl dnssec-policy primaries masters remote-servers";
+pub(super) const MISSING_FILE_ADVICE: &str =
+    "give --root for a chroot or a copy of the server's files, or --directory for BIND's working directory";
 
 /// One statement: its words, and the statements nested in its braces.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub(super) struct Statement {
     pub(super) words: Vec<String>,
     pub(super) block: Vec<Statement>,
+    /// Whether the import has acted on the statement.
+    is_used: AtomicBool,
 }
 
 impl Statement {
+    fn is_empty(&self) -> bool {
+        self.words.is_empty() && self.block.is_empty()
+    }
+
+    pub(super) fn mark_used(&self) {
+        self.is_used.store(true, Relaxed);
+    }
+
+    /// Describes the nested statements that are not marked as used, except zones. It quotes no values, which
+    /// may be secrets.
+    pub(super) fn unused(&self) -> Vec<String> {
+        let mut descriptions = Vec::new();
+        for statement in self
+            .block
+            .iter()
+            .filter(|statement| !statement.has_keyword("zone"))
+        {
+            let is_definition = statement.has_keyword(DEFINITIONS) && !statement.word(1).is_empty();
+            let label = if is_definition {
+                format!("{} `{}`", statement.word(0), statement.word(1))
+            } else {
+                statement.word(0).to_owned()
+            };
+            if statement.has_keyword("options") {
+                descriptions.extend(statement.unused());
+            } else if !statement.is_used.load(Relaxed) {
+                descriptions.push(label);
+            } else if statement.has_keyword(GROUPS) {
+                descriptions.extend(
+                    statement
+                        .unused()
+                        .iter()
+                        .map(|inner| format!("{inner} in {label}")),
+                );
+            }
+        }
+        descriptions
+    }
+
     /// Returns the word at `index`, or an empty string if there is none. Word 0 is the keyword.
     pub(super) fn word(&self, index: usize) -> &str {
         self.words.get(index).map_or("", String::as_str)
@@ -47,26 +96,29 @@ impl Statement {
         Some(self.word(position + 1))
     }
 
-    /// Returns the nested statements that start with one of `keywords`.
+    /// Returns the nested statements that start with one of `keywords`, without marking them as used.
     pub(super) fn find_all(&self, keywords: &'static str) -> impl Iterator<Item = &Self> {
         self.block
             .iter()
             .filter(move |statement| statement.has_keyword(keywords))
     }
 
-    /// Returns the first nested statement that starts with one of `keywords`.
+    /// Returns the first nested statement that starts with one of `keywords`, and marks it as used.
     pub(super) fn get(&self, keywords: &'static str) -> Option<&Self> {
-        self.find_all(keywords).next()
+        self.find_all(keywords)
+            .next()
+            .inspect(|statement| statement.mark_used())
     }
 
-    /// Finds the nested statement `KEYWORD NAME`, ignoring case and a trailing dot.
+    /// Finds the nested statement `KEYWORD NAME`, ignoring case and a trailing dot, and marks it as used.
     pub(super) fn find_named(&self, keywords: &'static str, name: &str) -> Option<&Self> {
-        self.find_all(keywords).find(|statement| {
+        let found = self.find_all(keywords).find(|statement| {
             statement
                 .word(1)
                 .trim_end_matches('.')
                 .eq_ignore_ascii_case(name.trim_end_matches('.'))
-        })
+        });
+        found.inspect(|statement| statement.mark_used())
     }
 }
 
@@ -144,13 +196,29 @@ fn next_token<'t>(rest: &mut &'t str) -> Result<Option<Token<'t>>> {
 pub(super) struct Paths {
     /// The base of absolute paths: a chroot, or a copy of the server's files.
     pub(super) root: Option<PathBuf>,
-    /// The base of relative paths, set by the `directory` option.
-    pub(super) directory: PathBuf,
+    /// The base of relative paths: BIND's working directory, or the candidates for it if it is unknown.
+    pub(super) directories: Vec<PathBuf>,
 }
 
 impl Paths {
+    /// Returns the first candidate for the working directory in which `name` exists, or else the first of all.
+    pub(super) fn directory_of(&self, name: &str) -> &Path {
+        let has_name = |directory: &&PathBuf| {
+            let path = directory.join(name);
+            let has_match =
+                || glob::glob(&path.to_string_lossy()).is_ok_and(|mut files| files.next().is_some());
+            path.exists() || (name.contains(WILDCARDS) && has_match())
+        };
+        let directory = self
+            .directories
+            .iter()
+            .find(has_name)
+            .or(self.directories.first());
+        directory.map_or(Path::new("."), PathBuf::as_path)
+    }
+
     pub(super) fn resolve(&self, name: &str) -> PathBuf {
-        resolve(self.root.as_deref(), &self.directory, name)
+        resolve(self.root.as_deref(), self.directory_of(name), name)
     }
 }
 
@@ -168,19 +236,35 @@ struct Reader {
 
 /// Reads `file` and the files that it includes. Returns a statement without words whose block is the whole
 /// configuration, and the directories against which its file names are resolved.
-pub(super) fn read(file: &Path, root: Option<PathBuf>) -> Result<(Statement, Paths)> {
-    let directory = file
-        .parent()
-        .map_or_else(|| ".".into(), |parent| Path::new(".").join(parent));
+///
+/// `start_directory` is the working directory in which BIND starts, which a `directory` option changes.
+pub(super) fn read(
+    file: &Path,
+    root: Option<PathBuf>,
+    start_directory: Option<&Path>,
+) -> Result<(Statement, Paths)> {
+    let current_directory = Path::new(".");
+    let directories = match start_directory {
+        Some(directory) => vec![resolve(
+            root.as_deref(),
+            current_directory,
+            &directory.to_string_lossy(),
+        )],
+        None => {
+            // In a chroot, BIND starts at the root. Otherwise it is often started beside its configuration.
+            let beside_file = current_directory.join(file.parent().unwrap_or(current_directory));
+            root.iter().cloned().chain([beside_file]).collect()
+        }
+    };
     let mut reader = Reader {
-        paths: Paths { root, directory },
+        paths: Paths { root, directories },
         remaining_bytes: MAX_TOTAL_BYTES,
     };
     let depth = 0;
     let block = reader.read_file(file, depth, TOP_LEVEL)?;
     let config = Statement {
-        words: Vec::new(),
         block,
+        ..Statement::default()
     };
     Ok((config, reader.paths))
 }
@@ -213,7 +297,7 @@ impl Reader {
 
     fn read_include(&mut self, name: &str, depth: usize, parent: &str) -> Result<Vec<Statement>> {
         let path = self.paths.resolve(name);
-        let files: Vec<_> = if name.contains(['*', '?', '[']) {
+        let files: Vec<_> = if name.contains(WILDCARDS) {
             glob::glob(&path.to_string_lossy())?.collect::<Result<_, _>>()?
         } else if path.try_exists()? {
             vec![path.clone()]
@@ -222,7 +306,7 @@ impl Reader {
         };
         ensure!(
             !files.is_empty(),
-            "`{}` does not exist; for a chroot or a copy of the server's files, give --root",
+            "`{}` does not exist; {MISSING_FILE_ADVICE}",
             path.display()
         );
         let mut statements = Vec::new();
@@ -273,22 +357,23 @@ impl Reader {
                     );
                     // `directory` takes effect at once, so it applies to the includes that follow.
                     if statement.has_keyword("directory") && parent.eq_ignore_ascii_case("options") {
-                        self.paths.directory = self.paths.resolve(statement.word(1));
+                        self.paths.directories = vec![self.paths.resolve(statement.word(1))];
+                        statement.mark_used();
                     }
                     if statement.has_keyword("include") {
                         block.extend(self.read_include(statement.word(1), depth + 1, parent)?);
-                    } else if statement != Statement::default() {
+                    } else if !statement.is_empty() {
                         block.push(statement);
                     }
                     has_block = false;
                 }
                 Some(Token::Punctuation(_closing_brace)) => {
-                    ensure!(current == Statement::default(), "`;` is missing");
+                    ensure!(current.is_empty(), "`;` is missing");
                     ensure!(terminator == Terminator::ClosingBrace, "unexpected `}}`");
                     return Ok(block);
                 }
                 None => {
-                    ensure!(current == Statement::default(), "`;` is missing");
+                    ensure!(current.is_empty(), "`;` is missing");
                     ensure!(
                         terminator == Terminator::EndOfFile,
                         "`}}` is missing; the file may be incomplete"
@@ -310,7 +395,7 @@ pub(super) mod tests {
         std::fs::create_dir(root.path().join("d"))?;
         std::fs::write(root.path().join("d/a.conf"), "zone a { };")?;
         std::fs::write(root.path().join("main"), text)?;
-        let (config, _paths) = read(&root.path().join("main"), Some(root.path().to_owned()))?;
+        let (config, _paths) = read(&root.path().join("main"), Some(root.path().to_owned()), None)?;
         Ok(config)
     }
 
@@ -323,7 +408,7 @@ pub(super) mod tests {
             // A comment directly after a word, and an absolute include with a wildcard.
             "options { directory /d// x\n; }; include \"/d/*.conf\";",
         ] {
-            assert_eq!(parse(text).unwrap(), plain);
+            assert_eq!(format!("{:?}", parse(text).unwrap()), format!("{plain:?}"));
         }
     }
 
