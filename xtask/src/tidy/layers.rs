@@ -72,6 +72,8 @@ const CRATE_LAYERS: &[(&str, Layer, Owner)] = &[
     ("raft-host", Layer::Framework, Owner::Shared),
     ("replica-repair", Layer::Framework, Owner::Shared),
     ("hearth-allocator", Layer::Framework, Owner::Shared),
+    ("flashdns-xdp", Layer::Framework, Owner::FlashDns),
+    ("hearth-bpf", Layer::Framework, Owner::Shared),
     ("hearth-disk", Layer::Framework, Owner::Shared),
     ("hearth-lan", Layer::Framework, Owner::Shared),
     ("hearth-macros", Layer::Framework, Owner::Shared),

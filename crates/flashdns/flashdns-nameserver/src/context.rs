@@ -16,7 +16,9 @@ use crate::{
     config::Zones,
     dnstap::Tap,
     forward::Forwarder,
-    listener::{datagram::ReplySocket, rate_limit::RateLimiter, signing_queue::SigningQueue, xdp::XdpStatus},
+    listener::{
+        datagram::ReplySocket, rate_limit::RateLimiter, signing_queue::SigningQueue, xdp::status::XdpStatus,
+    },
     metrics::Metrics,
     network::Network,
     store::{

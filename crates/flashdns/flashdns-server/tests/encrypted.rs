@@ -175,9 +175,12 @@ async fn check_doh_statuses(fixture: &EncryptedFixture) {
     let good = post(query.clone()).await.unwrap();
     assert_eq!(good.status().as_u16(), 200);
     assert_eq!(good.headers()["content-type"], content_type);
-    assert_eq!(good.headers()["cache-control"], "max-age=3600");
+    assert_eq!(good.headers()["cache-control"], "private, max-age=3600");
     let missing = post(wire::query(0, "no.hearth.internal", Rtype::A));
-    assert_eq!(missing.await.unwrap().headers()["cache-control"], "max-age=5");
+    assert_eq!(
+        missing.await.unwrap().headers()["cache-control"],
+        "private, max-age=5"
+    );
 
     // Malformed requests.
     let shorter_than_header = vec![0; 11];

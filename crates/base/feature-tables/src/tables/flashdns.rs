@@ -28,6 +28,17 @@ pub(super) const TABLE: &[Feature] = &[
         stored: &[],
     },
     Feature {
+        id: "dns-xdp",
+        level: FeatureLevel::PREVIOUS,
+        summary: "DNS through AF_XDP",
+        note: "Unset `flashdns.xdp_interfaces` before a rollback.",
+        stored: &[
+            "flashdns-nameserver::FlashDnsConfig.xdp_interfaces",
+            "monitor-core::DnsFacts.xdp",
+            "monitor-core::XdpInterface",
+        ],
+    },
+    Feature {
         id: "server-id",
         level: FeatureLevel::PREVIOUS,
         summary: "NSID and `id.server`",

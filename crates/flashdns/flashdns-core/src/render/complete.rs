@@ -4,19 +4,8 @@
 //! completely signed version until the signer has caught up. Only a primary zone serves its chain, and it is the only
 //! zone of its tree.
 
-use super::RenderedZone;
+use super::{RenderedZone, newest_complete};
 use crate::tree::Snapshot;
-
-/// Returns the newest complete rendering among the cached ones of a tree that serves its chain.
-pub(super) fn newest(cached: &[RenderedZone]) -> Option<&RenderedZone> {
-    let [latest] = cached else { return None };
-    let complete = if latest.is_complete() {
-        latest
-    } else {
-        latest.last_complete.as_deref()?
-    };
-    complete.source.serves_chain().then_some(complete)
-}
 
 impl Snapshot {
     /// Returns whether the tree's zone proves nonexistence with its precomputed chain.
@@ -32,7 +21,7 @@ impl Snapshot {
         cached: &'a [RenderedZone],
         now_s: u64,
     ) -> (&'a Self, &'a [RenderedZone]) {
-        match newest(cached) {
+        match newest_complete(cached) {
             Some(complete)
                 if !complete.matches_version(self) && self.serves_chain() && complete.is_valid(now_s) =>
             {

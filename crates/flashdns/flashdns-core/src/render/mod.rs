@@ -30,7 +30,6 @@ use arc_swap::ArcSwap;
 use imbl::OrdSet;
 pub use inputs::{MAX_ADDRESSES, MAX_TARGETS, RenderInputs, period_start_s};
 use policy::SigningPolicy;
-use rows::NewSignatures;
 
 use crate::{
     dnssec::{
@@ -83,6 +82,24 @@ pub(crate) struct RenderedZone {
     are_aliases_resolved: bool,
     /// The rendering that answers queries until this one is complete.
     last_complete: Option<Arc<RenderedZone>>,
+}
+
+/// What to do for a set whose signatures the row cache lacks.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NewSignatures {
+    Make,
+    Fail,
+}
+
+/// Returns the newest complete rendering among the cached ones of a tree that serves its chain.
+fn newest_complete(cached: &[RenderedZone]) -> Option<&RenderedZone> {
+    let [latest] = cached else { return None };
+    let complete = if latest.is_complete() {
+        latest
+    } else {
+        latest.last_complete.as_deref()?
+    };
+    complete.source.serves_chain().then_some(complete)
 }
 
 fn to_owned_names<'n>(names: impl Iterator<Item = &'n [u8]>) -> impl Iterator<Item = DnsName> {
@@ -359,7 +376,7 @@ impl Snapshot {
             }
             zone.sign_pending(should_pause);
             if !zone.pending.is_empty() && self.serves_chain() {
-                zone.last_complete = complete::newest(&previous).cloned().map(Arc::new);
+                zone.last_complete = newest_complete(&previous).cloned().map(Arc::new);
             }
         }
         let pending_names = count_pending(&zones);

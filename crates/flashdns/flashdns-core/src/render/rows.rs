@@ -1,7 +1,7 @@
 //! Computes the records of one name (a row) as they are sent to secondaries: ALIAS records expanded, and with
 //! the name's NSEC or NSEC3 record and signatures.
 
-use super::{RenderedZone, policy::SigningPolicy};
+use super::{NewSignatures, RenderedZone, policy::SigningPolicy};
 use crate::{
     dnssec::{SignatureParams, Unsignable, denial, presigned::signatures_of},
     journal::Rr,
@@ -22,13 +22,6 @@ enum NameRole {
     Glue,
     /// Below a DNAME.
     Occluded,
-}
-
-/// What to do for a set whose signatures the row cache lacks.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum NewSignatures {
-    Make,
-    Fail,
 }
 
 impl RenderedZone {

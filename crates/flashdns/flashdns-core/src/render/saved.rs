@@ -8,7 +8,7 @@
 
 use std::sync::Arc;
 
-use super::{RenderedZone, complete, has_usable_keys, policy::SigningPolicy, rows::NewSignatures};
+use super::{NewSignatures, RenderedZone, has_usable_keys, newest_complete, policy::SigningPolicy};
 use crate::{name::DnsName, node, tree::Snapshot};
 
 impl SigningPolicy {
@@ -53,7 +53,7 @@ impl Snapshot {
     #[must_use]
     pub fn save_signatures(&self) -> Option<Vec<u8>> {
         let cached = self.rendered.as_ref()?.load_full();
-        let complete = complete::newest(&cached)?;
+        let complete = newest_complete(&cached)?;
         let mut bytes = complete.policy.as_ref()?.header();
         let rows = complete.cached_rows.nodes();
         for row in rows.filter(|row| row.sets().next().is_some()) {

@@ -199,7 +199,8 @@ async fn answer(shared: &ServerContext, query: &[u8], remote: SocketAddr) -> Res
     let max_age_s = flashdns_core::freshness(&reply);
     let headers = [
         (CONTENT_TYPE, DNS_MESSAGE_MEDIA_TYPE.to_owned()),
-        (CACHE_CONTROL, format!("max-age={max_age_s}")),
+        // Views make a response depend on its client, so a shared cache must not keep it.
+        (CACHE_CONTROL, format!("private, max-age={max_age_s}")),
     ];
     (headers, reply).into_response()
 }

@@ -11,15 +11,10 @@
 //! A failed interface is not tried again, because some drivers reset their link for each attachment.
 
 mod addresses;
+pub mod status;
 mod worker;
 
-use std::{
-    collections::BTreeMap,
-    io,
-    net::UdpSocket,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{io, net::UdpSocket, sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
 use flashdns_xdp::{Filter, Queue, XdpMode};
@@ -28,11 +23,11 @@ use hearth_service::{
     tasks::{TaskError, Tasks},
 };
 use nix::net::if_::if_nametoindex;
-use serde::Serialize;
 use tokio::time::Instant;
 
 use crate::context::ServerContext;
 use addresses::{HostAddresses, Listener};
+use status::InterfaceStatus;
 use worker::Worker;
 
 /// How often the interface and the host's addresses are read.
@@ -40,47 +35,6 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the queues of a previous process may take to become free.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-
-/// The path that serves UDP on one interface. The monitor reads these fields.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct InterfaceStatus {
-    pub interface: String,
-    /// `native` or `generic`. Empty while the sockets serve.
-    pub mode: &'static str,
-    pub queues: usize,
-    /// Why the sockets serve.
-    pub problem: Option<String>,
-}
-
-/// The status of each configured interface.
-#[derive(Debug, Default)]
-pub struct XdpStatus(Mutex<BTreeMap<String, InterfaceStatus>>);
-
-impl XdpStatus {
-    pub fn list(&self) -> Vec<InterfaceStatus> {
-        let statuses = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        statuses.values().cloned().collect()
-    }
-
-    /// Records a status, and logs it if it has changed.
-    fn set(&self, status: InterfaceStatus) {
-        let mut statuses = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if statuses.get(&status.interface) == Some(&status) {
-            return;
-        }
-        let interface = &status.interface;
-        match &status.problem {
-            Some(problem) => tracing::warn!(interface, problem, "the sockets serve UDP in place of AF_XDP"),
-            None => tracing::info!(
-                interface,
-                mode = status.mode,
-                queues = status.queues,
-                "AF_XDP serves UDP"
-            ),
-        }
-        statuses.insert(interface.clone(), status);
-    }
-}
 
 /// Dropping this detaches the filter first, so that no datagram goes to a queue without a thread.
 struct Attachment {
