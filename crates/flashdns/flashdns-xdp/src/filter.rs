@@ -1,6 +1,6 @@
 //! The XDP program that hands datagrams for certain addresses to the queues.
 //!
-//! It takes only untagged unicast frames with a whole UDP datagram directly behind a plain IP header. VLAN tags, IP
+//! It takes only untagged frames to the interface's own MAC address, with a whole UDP datagram directly behind a plain IP header. VLAN tags, IP
 //! options, extension headers, fragments and jumbo frames go to the kernel, and so reach the sockets.
 
 use std::{
@@ -18,6 +18,10 @@ use hearth_bpf::{
         with_register,
     },
 };
+use nix::{
+    ifaddrs::{InterfaceAddress, getifaddrs},
+    net::if_::InterfaceFlags,
+};
 
 use crate::{
     frame::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, IPV4_WITHOUT_OPTIONS, MAX_FRAME_BYTES, PROTOCOL_UDP},
@@ -28,10 +32,11 @@ use crate::{
 pub const MAX_DESTINATIONS: usize = 1024;
 const MAX_QUEUES: u32 = 256;
 
-/// A key of the destinations: 16 bytes of address, of which IPv4 uses the first four, then the port and the IP
-/// version as 32-bit words.
-const KEY_BYTES: u32 = 24;
+/// A key of the destinations: the MAC address padded to 8 bytes, 16 bytes of IP address, of which IPv4 uses the first
+/// four, and then the port and the IP version as 32-bit words.
+const KEY_BYTES: u32 = 32;
 // Where the program builds that key on its stack.
+const KEY_MAC: i16 = -32;
 const KEY_ADDRESS: i16 = -24;
 const KEY_PORT: i16 = -8;
 const KEY_VERSION: i16 = -4;
@@ -64,7 +69,7 @@ pub struct Filter {
     mode: XdpMode,
     queue_map: Map,
     destination_map: Map,
-    destinations: BTreeSet<SocketAddr>,
+    destination_keys: BTreeSet<Vec<u8>>,
 }
 
 impl Filter {
@@ -87,14 +92,19 @@ impl Filter {
         let program = Program::load(ProgramType::Xdp, &assemble(&destination_map, &queue_map)?)?;
 
         let attach = |mode| program.attach_xdp(interface_index, mode).map(|link| (link, mode));
-        let (link, mode) = attach(XdpMode::Native).or_else(|_| attach(XdpMode::Generic))?;
+        // A bond runs a native program on its ports, whose frames cannot reach the bond's queues.
+        let (link, mode) = if is_bond(interface_index)? {
+            attach(XdpMode::Generic)?
+        } else {
+            attach(XdpMode::Native).or_else(|_| attach(XdpMode::Generic))?
+        };
         Ok(Self {
             _link: link,
             interface_index,
             mode,
             queue_map,
             destination_map,
-            destinations: BTreeSet::new(),
+            destination_keys: BTreeSet::new(),
         })
     }
 
@@ -123,20 +133,30 @@ impl Filter {
     }
 
     /// Replaces the addresses whose datagrams go to the queues. Fails for more than [`MAX_DESTINATIONS`].
-    pub fn set_destinations(&mut self, destinations: &BTreeSet<SocketAddr>) -> io::Result<()> {
-        for removed in &self.destinations - destinations {
-            self.destination_map.delete(&key(removed))?;
-            self.destinations.remove(&removed);
+    pub fn set_destinations(&mut self, mac: [u8; 6], addresses: &BTreeSet<SocketAddr>) -> io::Result<()> {
+        let keys: BTreeSet<_> = addresses.iter().map(|address| key(mac, *address)).collect();
+        for removed in &self.destination_keys - &keys {
+            self.destination_map.delete(&removed)?;
+            self.destination_keys.remove(&removed);
         }
-        for added in destinations - &self.destinations {
-            self.destination_map.update(&key(added), &[1])?;
-            self.destinations.insert(added);
+        for added in &keys - &self.destination_keys {
+            self.destination_map.update(&added, &[1])?;
+            self.destination_keys.insert(added);
         }
         Ok(())
     }
 }
 
-fn key(destination: SocketAddr) -> Vec<u8> {
+fn is_bond(interface_index: u32) -> io::Result<bool> {
+    let is_this_interface = |entry: &InterfaceAddress| {
+        let link = entry.address.as_ref().and_then(|address| address.as_link_addr());
+        link.is_some_and(|link| link.ifindex() == interface_index as usize)
+    };
+    let interface = getifaddrs()?.find(is_this_interface);
+    Ok(interface.is_some_and(|entry| entry.flags.contains(InterfaceFlags::IFF_MASTER)))
+}
+
+fn key(mac: [u8; 6], destination: SocketAddr) -> Vec<u8> {
     let mut address = [0; 16];
     let version: u32 = match destination.ip() {
         IpAddr::V4(ip) => {
@@ -149,7 +169,15 @@ fn key(destination: SocketAddr) -> Vec<u8> {
         }
     };
     let port = as_loaded(destination.port());
-    [&address[..], &port.to_ne_bytes(), &version.to_ne_bytes()].concat()
+    let mac_end = as_loaded(u16::from_be_bytes([mac[4], mac[5]]));
+    [
+        &mac[..4],
+        &mac_end.to_ne_bytes(),
+        &address,
+        &port.to_ne_bytes(),
+        &version.to_ne_bytes(),
+    ]
+    .concat()
 }
 
 /// Returns what the program reads from a 16-bit field with this value, which is in network byte order.
@@ -269,7 +297,7 @@ impl Assembler {
         self.code.extend(load_map(FIRST_ARGUMENT, destinations));
         self.code.extend([
             with_register(COPY, SECOND_ARGUMENT, STACK),
-            with_constant(ADD, SECOND_ARGUMENT, i32::from(KEY_ADDRESS).cast_unsigned()),
+            with_constant(ADD, SECOND_ARGUMENT, i32::from(KEY_MAC).cast_unsigned()),
             with_constant(CALL, 0, HELPER_MAP_LOOKUP),
         ]);
         self.jump(with_constant(IF_EQUAL, RESULT, 0), Label::Pass);
@@ -286,7 +314,6 @@ impl Assembler {
 
 fn assemble(destinations: &Map, queues: &Map) -> io::Result<Vec<Instruction>> {
     const DESTINATION_MAC: i16 = 0;
-    const MULTICAST_BIT: u32 = 1;
     const ETHERTYPE: i16 = 12;
     const IPV4_HEADERS_BYTES: u32 = 42;
 
@@ -298,7 +325,8 @@ fn assemble(destinations: &Map, queues: &Map) -> io::Result<Vec<Instruction>> {
     ]);
     program.pass_on_length(MAX_FRAME_BYTES as u32 + 1, IF_AT_MOST_REGISTER);
     program.pass_on_length(IPV4_HEADERS_BYTES, IF_ABOVE_REGISTER);
-    program.jump_on_field(LOAD_U8, DESTINATION_MAC, IF_ANY_BIT, MULTICAST_BIT, Label::Pass);
+    program.copy_to_key(LOAD_U32, DESTINATION_MAC, KEY_MAC);
+    program.copy_to_key(LOAD_U16, DESTINATION_MAC + 4, KEY_MAC + 4);
     program.jump_on_field(
         LOAD_U16,
         ETHERTYPE,

@@ -273,6 +273,15 @@ fn everything_else_goes_to_the_kernel() {
             })
             .await;
 
+            // So is a frame for another host's MAC address.
+            ip("address add 192.0.2.55/24 dev dns0");
+            fixture.wait_for_xdp(clients, "192.0.2.55:53").await;
+            clients.run(|| ip("neighbour replace 192.0.2.55 lladdr 02:00:00:00:00:99 dev client0"));
+            let before = fixture.xdp_frames().await;
+            clients.socket("192.0.2.55:53").send(&soa_query()).unwrap();
+            exchange(&remaining, &soa_query());
+            assert_eq!(fixture.xdp_frames().await, before + 1);
+
             // The path comes back after the interface is created again, and after a restart.
             ip("link delete dns0");
             clients.connect();

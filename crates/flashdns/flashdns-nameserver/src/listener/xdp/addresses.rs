@@ -48,6 +48,8 @@ impl Listener {
 
 #[derive(Default)]
 pub(super) struct HostAddresses {
+    /// The interface's own. Frames for other hosts also arrive if it is promiscuous.
+    pub(super) mac: [u8; 6],
     /// The served destinations, each with the socket for responses that are sent later.
     served: BTreeMap<SocketAddr, ReplySocket>,
     /// The addresses of all interfaces, and their broadcast addresses.
@@ -63,6 +65,11 @@ impl HostAddresses {
     pub(super) fn read(interface: &str, listeners: &[Listener]) -> io::Result<Self> {
         let mut addresses = Self::default();
         for entry in getifaddrs()? {
+            if entry.interface_name == interface
+                && let Some(link) = entry.address.as_ref().and_then(SockaddrStorage::as_link_addr)
+            {
+                addresses.mac = link.addr().unwrap_or_default();
+            }
             let Some(ip) = entry.address.as_ref().and_then(ip_of) else {
                 continue;
             };

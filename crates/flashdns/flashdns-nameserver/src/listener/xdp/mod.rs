@@ -136,9 +136,10 @@ impl Interface {
             return Ok(attachment);
         };
         let destinations = addresses.destinations();
+        let mac = addresses.mac;
         // The threads must know an address before its datagrams reach them.
         attachment.addresses.store(Arc::new(addresses));
-        attachment.filter.set_destinations(&destinations)?;
+        attachment.filter.set_destinations(mac, &destinations)?;
         Ok(attachment)
     }
 
