@@ -21,6 +21,10 @@ use crate::{
 pub const MAX_MATCH_LIST_ENTRIES: usize = 256;
 /// Maximum number of views of one zone name.
 pub const MAX_VIEWS: usize = 16;
+/// Maximum number of entries in each of `allow_transfer`, `transfer_keys` and `notify`.
+pub const MAX_LIST_ENTRIES: usize = 64;
+/// Maximum number of entries in each of `transfer_peer_keys` and `notify_peer_keys`.
+pub const MAX_PEER_KEYS: usize = 256;
 /// The `view_priority` of a view that is created without one.
 pub const DEFAULT_VIEW_PRIORITY: u32 = 100;
 

@@ -9,9 +9,6 @@ use flashdns_core::DnsName;
 
 use crate::{model::ZoneOptions, network::Network};
 
-/// Maximum number of entries in each [`PeerKeyList`].
-pub const MAX_PEER_KEYS: usize = 256;
-
 /// A network and its key, written as `NETWORK=KEY`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerKey {

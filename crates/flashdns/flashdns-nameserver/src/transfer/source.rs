@@ -58,8 +58,8 @@ fn key_authorizes(shared: &ServerContext, key: &KnownKey, client: IpAddr, zone: 
         .policies(zone)
         .any(|policy| policy.lists_key(key, client));
     // Several projects can have a private zone of the same name, and a key without a scope does not tell
-    // which of them is meant.
-    let is_ambiguous = zone.is_private() && key.scope.is_unlimited();
+    // which of them is meant. Nor does it ask for a view.
+    let is_ambiguous = (zone.is_private() || zone.options().view.is_some()) && key.scope.is_unlimited();
     let project = Some(zone.head.project);
     let key_applies = is_listed || (!is_ambiguous && key_covers(key, project, &zone.reference()));
     key_applies && owner_may_read(shared, key, project)
@@ -87,10 +87,32 @@ impl Requester<'_> {
         if zone.is_private() || !zone.matches_client(self.address) {
             return false;
         }
-        self.is_trusted
+        (self.is_trusted && zone.options().view.is_none())
             || primaries
                 .policies(zone)
                 .any(|policy| policy.lists_address(self.address))
+    }
+
+    /// Returns the public version of a zone that this client addresses.
+    ///
+    /// The cluster's secondaries publish what they get, and no tenant controls them. If one is among the clients of a
+    /// view that does not allow it, it therefore gets the version without a view.
+    fn public_version<'z>(
+        &self,
+        name: &DnsName,
+        primaries: &'z PrimaryZones,
+    ) -> Option<&'z Arc<PrimaryZone>> {
+        let chosen = primaries.version_for(name, own_address(self.address), |zone| {
+            self.key_names(zone, primaries)
+        })?;
+        let has_cluster_key = self
+            .key
+            .is_some_and(|key| key.may_transfer && key.scope.is_unlimited());
+        let is_cluster_secondary = self.is_trusted || has_cluster_key;
+        if is_cluster_secondary && !self.may_transfer_primary(chosen, primaries) {
+            return primaries.public(name);
+        }
+        Some(chosen)
     }
 
     /// Whether the key is meant for this version of a zone in particular.
@@ -158,10 +180,8 @@ pub(super) fn find(
     // client may transfer several zones, a zone that lists the key wins, and then the public zone.
     let lists_key = |zone: &PrimaryZone| key.is_some_and(|key| zone.policy().lists_key(key, client));
     let is_public_zone_shadowed = is_built_in || secondary.is_some();
-    let public = primaries
-        .version_for(&request.zone, own_address(client), |zone| {
-            requester.key_names(zone, &primaries)
-        })
+    let public = requester
+        .public_version(&request.zone, &primaries)
         .filter(|_| !is_public_zone_shadowed);
     let zones = primaries
         .named(&request.zone)

@@ -1,9 +1,9 @@
 //! Parses and shows the zone options that tie a TSIG key to the addresses of a peer.
 
-use flashdns_client::zones::ZoneUpdate;
+use flashdns_client::zones::{MAX_PEER_KEYS, ZoneUpdate};
 use flashdns_nameserver::{
     model::ZoneOptions,
-    transfer::peer_keys::{MAX_PEER_KEYS, PeerKey, PeerKeyList},
+    transfer::peer_keys::{PeerKey, PeerKeyList},
 };
 use hearth_service::error::ApiError;
 

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use chainfire_client::{Compare, Op};
-use flashdns_client::zones::{MAX_VIEWS, Visibility};
+use flashdns_client::zones::{MAX_LIST_ENTRIES, MAX_VIEWS, Visibility};
 use flashdns_core::{DnsName, Rtype};
 use flashdns_nameserver::{
     model::ZoneOptions,
@@ -22,8 +22,6 @@ use super::app::{App, invalid, store_error};
 
 pub(super) const APPROVE: &str = "dns.zone.approve";
 const MAX_ZONES: usize = 100_000;
-/// Maximum number of entries in each list of a zone's options.
-const MAX_LIST_ENTRIES: usize = 64;
 const MAX_METADATA_BYTES: usize = 32 << 10;
 
 fn already_exists(name: &DnsName) -> ApiError {

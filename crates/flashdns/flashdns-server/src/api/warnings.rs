@@ -59,6 +59,18 @@ fn rejection_warnings(tree: &Snapshot, apex: &DnsName) -> impl Iterator<Item = S
         .flat_map(move |name| rejection_warnings_at(tree, apex, name))
 }
 
+/// Returns a warning for each ALIAS target for which the lookup on behalf of transfers and the signer found nothing.
+fn alias_target_warnings(tree: &Snapshot) -> impl Iterator<Item = String> {
+    let targets = tree.inputs().into_iter().flat_map(|inputs| &inputs.targets);
+    let unresolved = targets.filter(|(_, addresses)| addresses.is_empty());
+    unresolved.map(|(target, _)| {
+        format!(
+            "the ALIAS target `{target}` has no public address, so secondaries get none, and a signed zone signs \
+             each denial for its query; correct the target, or use address records"
+        )
+    })
+}
+
 impl App {
     pub(super) fn warnings(&self, zone: &ZoneRef) -> Vec<String> {
         match zone.primary() {
@@ -156,7 +168,12 @@ impl App {
         let rejections = nameserver_warning
             .into_iter()
             .chain(rejection_warnings(zone.tree(), name));
-        truncate_warnings(rejections.chain(hidden).chain(alias_warnings))
+        truncate_warnings(
+            rejections
+                .chain(hidden)
+                .chain(alias_warnings)
+                .chain(alias_target_warnings(zone.tree())),
+        )
     }
 
     pub(super) fn secondary_warnings(&self, zone: &SecondaryZone) -> Vec<String> {

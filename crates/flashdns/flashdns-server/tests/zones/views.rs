@@ -226,6 +226,60 @@ async fn requests_reach_the_version_that_they_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_clusters_secondaries_never_get_a_view() {
+    let Some(env) = TestCluster::new() else { return };
+    let fixture = ZoneFixture::with_config(env, |config| {
+        config.flashdns.transfers.allow_networks = vec!["127.0.0.2".to_owned()];
+    })
+    .await;
+    fixture.finalize_upgrade().await;
+    let view = json!({"view": "inside", "match_clients": ["127.0.0.2", "127.0.0.3"]});
+    fixture.create_version("corp.example", view, 2).await;
+    let key = fixture
+        .create_key("root", json!({"name": "cluster", "transfer": true}))
+        .await;
+    let assert_transfers = |expected: &str| {
+        for client in [&["-b", "127.0.0.2"][..], &["-b", "127.0.0.3", "-y", &key]] {
+            let reply = fixture.server.dig(&[client, &["corp.example", "AXFR"]].concat());
+            assert_eq!(verdict(&reply.text), [expected], "{client:?}");
+        }
+    };
+    assert_transfers("failed.");
+    fixture.create_version("corp.example", json!({}), 1).await;
+    assert_transfers("192.0.2.1");
+    fixture.server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_alias_whose_target_transfers_cannot_see_is_reported() {
+    let Some(fixture) = create_versions().await else {
+        return;
+    };
+    let restricted = json!({"allow_query": ["127.0.0.2"], "approved": true});
+    fixture.create_version("hidden.example", restricted, 3).await;
+    let transferable = json!({"allow_transfer": ["127.0.0.2"]});
+    fixture
+        .call("root", &format!("PATCH /v1/zones/{INSIDE}"), transferable, 200)
+        .await;
+    fixture
+        .set_records(
+            "root",
+            INSIDE,
+            &["app.corp.example ALIAS www.hidden.example."],
+            200,
+        )
+        .await;
+    wait::until_async("the warning", WAIT_TIMEOUT, async || {
+        let request = format!("GET /v1/zones/{INSIDE}");
+        let zone = fixture.call("root", &request, Value::Null, 200).await;
+        zone.to_string()
+            .contains("`www.hidden.example.` has no public address")
+    })
+    .await;
+    fixture.server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_secondary_follows_the_version_that_lists_its_key() {
     let Some(fixture) = create_versions().await else {
         return;
