@@ -193,7 +193,18 @@ fn check_views(platform: &Platform) -> Result<()> {
     ] {
         ensure!(results.contains(expected), "neither server has `{expected}`");
     }
-    Ok(())
+
+    // The public copy of a zone that is now only internal is reported.
+    let internal_only =
+        "view staff { match-clients { 10/8; }; zone split.test { type primary; file db.outside; }; };";
+    fs::write(fixture.directory.join("internal.conf"), internal_only)?;
+    let dry_run = platform.hearth("dns import-server --named-conf internal.conf --dry-run");
+    let warning = "a copy without a view still answers";
+    dry_run
+        .dir(&fixture.directory)
+        .ok()?
+        .expect_text(&[warning])
+        .map(drop)
 }
 
 /// Returns the results on which both servers agree, and fails if there are others.

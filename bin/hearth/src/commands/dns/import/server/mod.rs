@@ -160,12 +160,27 @@ async fn import_version(
     Ok(report)
 }
 
+/// An import deletes no zone, so an earlier copy stays public after the old server has moved the zone into views.
+async fn warn_of_public_copy(target: &Target<'_>, name: &DnsName, versions: &mut [SourceVersion]) {
+    let is_only_in_views = versions.iter().all(|version| version.view.is_some());
+    if is_only_in_views
+        && let Some(first) = versions.first_mut()
+        && target.has_zone_without_view(&name.to_string()).await
+    {
+        first.notes.push(format!(
+            "warning: a copy without a view still answers all other clients; delete it with `hearth dns zone delete {name}`"
+        ));
+    }
+}
+
 pub(crate) async fn run(env: &Env, args: &ImportServerArgs) -> Result<()> {
     let (source, names) = open_source(args).await?;
     let mut target = Target::open(env, args).await?;
     let mut reports = Vec::new();
     for name in &names {
-        for version in source.read_versions(name).await {
+        let mut versions = source.read_versions(name).await;
+        warn_of_public_copy(&target, name, &mut versions).await;
+        for version in versions {
             let report = match import_version(&mut target, name, version, args.dry_run).await {
                 Ok(report) => report,
                 Err(error) => {

@@ -83,6 +83,13 @@ impl<'a> Target<'a> {
         Ok(outcome)
     }
 
+    /// Returns whether the project has the zone in a version without a view.
+    pub(super) async fn has_zone_without_view(&self, name: &str) -> bool {
+        // Any other failure is reported by the import that follows.
+        let zone = self.client.get_zone(name).await;
+        zone.is_ok_and(|zone| zone.id == zone.name && zone.project.as_ref() == Some(&self.project))
+    }
+
     fn build_request(&self, zone: SourceZone) -> MigrateZone {
         let mut migration = MigrateZone::default();
         match zone.contents {

@@ -333,6 +333,11 @@ impl Bind {
             notes.push("skipped: no client reaches its view".to_owned());
             return Ok(None);
         }
+        let is_public = clients.networks(None).contains(&STRANGER.into());
+        ensure!(
+            is_public || !clients.loses_local_clients(),
+            "an earlier view keeps localhost or localnets away from it; write their networks into that view's `match-clients`"
+        );
         if clients.depends_on_local() {
             notes.push("not imported: localhost and localnets in match-clients".to_owned());
         }
@@ -366,7 +371,7 @@ impl Bind {
         options.allow_query = Some(match query_clients {
             networks if networks.is_everyone() => Vec::new(),
             networks if networks.is_empty() => vec!["none".to_owned()],
-            networks => networks.to_strings(),
+            networks => networks.to_match_list(),
         });
 
         // A view that shares the zone verifies requests with its own keys, and an earlier view may name keys.

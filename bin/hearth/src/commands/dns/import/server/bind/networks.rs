@@ -74,10 +74,25 @@ impl Networks {
         self.without(&Self::everyone().without(other))
     }
 
+    pub(super) fn distinct(&self) -> Vec<IpNet> {
+        let mut seen = HashSet::new();
+        self.0
+            .iter()
+            .copied()
+            .filter(|network| seen.insert(*network))
+            .collect()
+    }
+
     /// Returns the distinct networks in CIDR form.
     pub(super) fn to_strings(&self) -> Vec<String> {
-        let mut seen = HashSet::new();
-        let distinct = self.0.iter().filter(|network| seen.insert(**network));
-        distinct.map(ToString::to_string).collect()
+        self.distinct().iter().map(ToString::to_string).collect()
+    }
+
+    /// Returns an address match list that names either these networks or all others, whichever is shorter.
+    pub(super) fn to_match_list(&self) -> Vec<String> {
+        let others = Self::everyone().without(self).to_strings();
+        let mut negated = Vec::from_iter(others.iter().map(|network| format!("!{network}")));
+        negated.push("any".to_owned());
+        std::cmp::min_by_key(self.to_strings(), negated, Vec::len)
     }
 }

@@ -211,6 +211,35 @@ fn views_keep_their_clients() {
 }
 
 #[test]
+fn lists_with_holes_fit_the_servers_limits() {
+    let holes = "!2001:db8::7; !2a00:1::7; !192.0.2.7;";
+    assert_eq!(
+        zone_options(&format!("allow-query {{ {holes} any; }};"))["allow_query"],
+        json!(["!192.0.2.7/32", "!2001:db8::7/128", "!2a00:1::7/128", "any"])
+    );
+
+    let config = format!("zone z {{ PRIMARY allow-transfer {{ {holes} key a; 2001:db8::/32; }}; }};");
+    let options = &options(&config, "")[0];
+    for (option, limit) in [("allow_transfer", 64), ("transfer_peer_keys", 256)] {
+        assert_eq!(options[option].as_array().unwrap().len(), limit, "{option}");
+    }
+    assert_eq!(options["allow_transfer"][0], "2001:db8:8000::/33");
+    assert!(notes(&config).contains("allow-transfer amounts to 96 networks"));
+}
+
+#[test]
+fn clients_that_an_earlier_view_takes_by_localnets_get_no_internal_zone() {
+    let config = |clients: &str| {
+        format!(
+            "view guest {{ match-clients {{ localnets; }}; }};
+            view main {{ match-clients {{ {clients}; }}; zone z {{ PRIMARY notify no; }}; }};"
+        )
+    };
+    assert_fails(&config("10/8"), "", "an earlier view");
+    assert_eq!(options(&config("any"), ""), json!([{}]));
+}
+
+#[test]
 fn a_restricted_zone_is_published_only_on_request() {
     assert_eq!(
         zone_options("allow-query { localhost; 10/8; };"),

@@ -1,7 +1,7 @@
 //! Converts `allow-transfer`, `notify`, `also-notify` and `server` statements to zone options.
 
 use anyhow::{Result, bail};
-use flashdns_client::zones::ZoneUpdate;
+use flashdns_client::zones::{MAX_LIST_ENTRIES, MAX_PEER_KEYS, ZoneUpdate};
 use ipnet::IpNet;
 
 use super::access::Acl;
@@ -36,7 +36,9 @@ pub(super) fn set_access(
     } else {
         acl.networks.intersection(&clients.networks(None))
     };
-    options.allow_transfer = Some(networks.to_strings());
+    let networks = networks.distinct().into_iter();
+    let entries = networks.map(|network| (network, network.to_string())).collect();
+    options.allow_transfer = Some(keep_largest(entries, MAX_LIST_ENTRIES, notes));
 
     let mut keys = Vec::new();
     let mut peer_keys = Vec::new();
@@ -44,16 +46,27 @@ pub(super) fn set_access(
         if networks.is_everyone() {
             keys.push(key);
         } else {
-            peer_keys.extend(
-                networks
-                    .to_strings()
-                    .iter()
-                    .map(|network| format!("{network}={key}")),
-            );
+            let networks = networks.distinct().into_iter();
+            peer_keys.extend(networks.map(|network| (network, format!("{network}={key}"))));
         }
     }
     options.transfer_keys = Some(keys);
-    options.transfer_peer_keys = Some(peer_keys);
+    options.transfer_peer_keys = Some(keep_largest(peer_keys, MAX_PEER_KEYS, notes));
+}
+
+/// Returns the texts of at most `limit` entries, and prefers those of large networks. Excluding one IPv6 host from a
+/// list takes up to 128 networks, and the smallest of them hold only that host's neighbours.
+fn keep_largest(mut entries: Vec<(IpNet, String)>, limit: usize, notes: &mut Vec<String>) -> Vec<String> {
+    if entries.len() > limit {
+        entries.sort_by_key(|(network, _)| network.prefix_len());
+        notes.push(format!(
+            "allow-transfer amounts to {} networks, and only the {limit} largest are imported; check that \
+             `hearth dns zone show` lists your secondaries",
+            entries.len()
+        ));
+        entries.truncate(limit);
+    }
+    entries.into_iter().map(|(_, text)| text).collect()
 }
 
 /// Which servers get a NOTIFY.

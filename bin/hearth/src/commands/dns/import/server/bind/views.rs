@@ -106,6 +106,13 @@ impl<'a> Clients<'a> {
         self.views.iter().any(|(acl, _)| acl.has_local)
     }
 
+    /// Returns whether an earlier view without the version takes `localhost` or `localnets`.
+    pub(super) fn loses_local_clients(&self) -> bool {
+        self.views
+            .iter()
+            .any(|(acl, has_version)| acl.has_local && !has_version)
+    }
+
     /// Returns each key with the addresses from which it both reaches the version and passes `acl`.
     pub(super) fn admitted_keys(&self, acl: &Acl) -> Vec<(String, Networks)> {
         let mut keys = Vec::<(String, Networks)>::new();
