@@ -94,9 +94,9 @@ impl Shard {
         self.slots_from_home(tag).first().map_or(0, |slot| slot.row_ref)
     }
 
-    /// Prefetches the first 64 bytes of a tag's row, which span up to two cache lines. As with
-    /// [`Self::touch_slot`], the result means nothing.
-    pub(crate) fn touch_row(&self, tag: u32) -> u8 {
+    /// Prefetches the first `bytes` of a tag's row. As with [`Self::touch_slot`], the result means nothing.
+    pub(crate) fn touch_row(&self, tag: u32, bytes: usize) -> u8 {
+        const CACHE_LINE_BYTES: usize = 64;
         let mut occupied = self
             .slots_from_home(tag)
             .iter()
@@ -106,7 +106,9 @@ impl Shard {
         };
         let row_offset = to_usize(slot.row_ref - 1);
         let load = |offset: usize| self.arena.get(offset).copied().unwrap_or(0);
-        load(row_offset) ^ load(row_offset + 63)
+        let row_end = row_offset + bytes - 1;
+        let lines = (row_offset..row_end).step_by(CACHE_LINE_BYTES);
+        lines.fold(load(row_end), |sum, offset| sum ^ load(offset))
     }
 
     /// Returns the row that a slot refers to, or `None` if the slot is empty.

@@ -95,7 +95,7 @@ pub(crate) fn label_count(owner: &[u8]) -> u8 {
 }
 
 /// Returns a key whose byte order is the canonical order of lower-case names (RFC 4034, 6.1): label by label
-/// from the root.
+/// from the root. `name` may also be only the first labels of a name.
 pub(crate) fn sort_key(mut name: &[u8]) -> Vec<u8> {
     let mut key = Vec::with_capacity(name.len() + 4);
     // In the key, each label ends with the byte 0, so that a label sorts before longer ones that start with
@@ -103,9 +103,11 @@ pub(crate) fn sort_key(mut name: &[u8]) -> Vec<u8> {
     //
     // The wire form has the labels in the opposite order. So the loop writes everything backwards, including
     // the escapes, and the key is reversed at the end.
-    while let Some(parent_name) = name::parent(name) {
+    while let Some((&length, rest)) = name.split_first()
+        && length > 0
+        && let Some((label, parent_name)) = rest.split_at_checked(length.into())
+    {
         key.push(0);
-        let label = name.get(1..name.len() - parent_name.len()).unwrap_or(&[]);
         for &byte in label.iter().rev() {
             key.push(byte);
             if byte <= 1 {

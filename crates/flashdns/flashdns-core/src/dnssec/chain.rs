@@ -3,55 +3,21 @@
 //! Each record names the next, so they form a circular chain. A link is the index entry for one record. The
 //! records themselves stay in the tree, which maps names to their records. All names are in wire format.
 
-use std::sync::Arc;
-
-use imbl::OrdMap;
-
-use super::{canonical, nsec3};
+use super::{
+    canonical,
+    links::{Link, Links, Position},
+    nsec3,
+};
 use crate::{name::parent, node::Node, rr::Rtype, tree::Snapshot};
-
-/// The sort key of a link. With NSEC, this is the canonical sort key of the owner name without the zone's
-/// apex. With NSEC3, it is the hashed label. The key is split so that `head` decides most comparisons.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Position {
-    /// The first 16 bytes, padded with zeros. The padding is unambiguous, because no label's key starts with
-    /// a zero.
-    head: (u64, u64),
-    rest: Box<[u8]>,
-}
-
-impl Position {
-    fn new(key: &[u8]) -> Self {
-        let (first, rest) = key.split_at(key.len().min(16));
-        let mut head = [[0; 8]; 2];
-        head.as_flattened_mut()[..first.len()].copy_from_slice(first);
-        Self {
-            head: head.map(u64::from_be_bytes).into(),
-            rest: rest.into(),
-        }
-    }
-
-    /// For an NSEC3 chain, returns the hashed first label of the owner name, with its length byte.
-    pub(crate) fn label(&self) -> Vec<u8> {
-        let (high, low) = self.head;
-        [
-            &[nsec3::LABEL_LEN][..],
-            &high.to_be_bytes(),
-            &low.to_be_bytes(),
-            &self.rest,
-        ]
-        .concat()
-    }
-}
 
 /// Maps each position in the chain to the name under which the tree stores the NSEC or NSEC3 record.
 #[derive(Clone, Debug)]
 pub(crate) struct Chain {
     /// The NSEC3 parameters, or `None` if the zone uses NSEC.
     pub(crate) nsec3: Option<nsec3::Params>,
-    /// Length of the apex's sort key, which is a prefix of every name's key and is left out of positions.
-    apex_key_length: usize,
-    links: OrdMap<Position, Arc<[u8]>>,
+    /// Length of the apex, which every name ends in and which is left out of positions.
+    apex_length: usize,
+    links: Links,
 }
 
 /// The link that matches or covers a name.
@@ -69,8 +35,8 @@ impl Chain {
     pub(crate) fn new(apex: &[u8], nsec3: Option<nsec3::Params>) -> Self {
         Self {
             nsec3,
-            apex_key_length: canonical::sort_key(apex).len(),
-            links: OrdMap::new(),
+            apex_length: apex.len(),
+            links: Links::default(),
         }
     }
 
@@ -143,9 +109,8 @@ impl Chain {
     pub(crate) fn position(&self, name: &[u8]) -> Position {
         match &self.nsec3 {
             None => {
-                let key = canonical::sort_key(name);
-                let key_below_apex = key.get(self.apex_key_length..).unwrap_or(&[]);
-                Position::new(key_below_apex)
+                let labels_below_apex = &name[..name.len().saturating_sub(self.apex_length)];
+                Position::new(&canonical::sort_key(labels_below_apex))
             }
             Some(params) => {
                 let [_length_byte, hashed_label @ ..] = nsec3::label(&params.hash(name));
@@ -157,8 +122,11 @@ impl Chain {
     /// Adds a link, or removes it if `name` is `None`. Returns whether the set of positions changed.
     pub(crate) fn set(&mut self, position: Position, name: Option<&[u8]>) -> bool {
         match name {
-            Some(name) => self.links.insert(position, name.into()).is_none(),
-            None => self.links.remove(&position).is_some(),
+            Some(name) => self.links.insert(Link {
+                position,
+                name: name.into(),
+            }),
+            None => self.links.remove(&position),
         }
     }
 
@@ -166,33 +134,30 @@ impl Chain {
     /// first.
     pub(crate) fn find(&self, name: &[u8]) -> Option<FoundLink<'_>> {
         let position = self.position(name);
-        let at_or_before = self.links.get_prev(&position);
-        let (link_position, link_name) = at_or_before.or_else(|| self.links.iter().next_back())?;
+        let link = self.links.at_or_before(&position)?;
         Some(FoundLink {
-            position: link_position,
-            name: link_name,
-            is_exact_match: *link_position == position,
+            position: &link.position,
+            name: &link.name,
+            is_exact_match: link.position == position,
         })
+    }
+
+    /// Prepares [`Self::find`] for several positions, and returns the names that it will probably find.
+    pub(crate) fn prefetch(&self, positions: &[Position]) -> impl Iterator<Item = &[u8]> + use<'_> {
+        self.links.prefetch(positions)
     }
 
     /// Returns the name of the link before `position`, wrapping around at the start.
     pub(crate) fn before(&self, position: &Position) -> Option<&[u8]> {
-        let previous = self.links.range(..position.clone()).next_back();
-        let (_, name) = previous.or_else(|| self.links.iter().next_back())?;
-        Some(name)
+        Some(&self.links.before(position)?.name)
     }
 
     /// Returns the name of the link after `position`, wrapping around at the end.
     pub(crate) fn after(&self, position: &Position) -> Option<&[u8]> {
-        let following = self
-            .links
-            .range(position.clone()..)
-            .find(|(other, _)| *other != position);
-        let (_, name) = following.or_else(|| self.links.iter().next())?;
-        Some(name)
+        Some(&self.links.after(position)?.name)
     }
 
     pub(crate) fn names(&self) -> impl Iterator<Item = &[u8]> {
-        self.links.values().map(|name| &**name)
+        self.links.iter().map(|link| &*link.name)
     }
 }

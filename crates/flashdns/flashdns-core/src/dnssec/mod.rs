@@ -16,6 +16,7 @@ pub(crate) mod chain;
 mod covering;
 pub(crate) mod denial;
 pub mod keys;
+mod links;
 pub mod nsec3;
 mod precomputed;
 pub(crate) mod presigned;

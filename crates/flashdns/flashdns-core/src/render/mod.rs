@@ -257,6 +257,11 @@ impl RenderedZone {
             .is_none_or(|policy| policy.is_valid(&self.source, now_s))
     }
 
+    /// Returns the chain and the cached rows, whatever their state.
+    pub(crate) fn chain_with_rows(&self) -> ChainWithTree<'_> {
+        (&self.chain, &self.cached_rows)
+    }
+
     fn is_complete(&self) -> bool {
         self.pending.is_empty() && self.are_aliases_resolved && !self.has_unsignable_names
     }
@@ -267,7 +272,7 @@ impl RenderedZone {
         if !self.is_complete() || !self.matches_version(tree) || !self.is_valid(now_s) {
             return None;
         }
-        Some((&self.chain, &self.cached_rows))
+        Some(self.chain_with_rows())
     }
 }
 
