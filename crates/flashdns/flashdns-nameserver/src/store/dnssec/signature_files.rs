@@ -19,8 +19,8 @@ use crate::store::{
 };
 
 const MAGIC: &str = "flashdns-signatures 1";
-/// The number of names whose signatures are loaded before the server answers its first query. That takes about a
-/// second. The signer loads the others afterwards, so that a large zone does not delay all zones.
+/// The number of names whose signatures are loaded before the server answers its first query. That takes about two
+/// seconds. The signer loads the others afterwards, so that a large zone does not delay all zones.
 const MAX_NAMES_AT_START: usize = 250_000;
 
 #[derive(Clone, Debug)]
