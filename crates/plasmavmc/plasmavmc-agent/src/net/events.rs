@@ -32,12 +32,14 @@ const ROUTING_GROUPS: [u32; 10] = [
     libc::RTNLGRP_IPV6_NETCONF,
 ];
 const NFNLGRP_NFTABLES: u32 = 7;
+const NFT_MSG_NEWCHAIN: u16 = 0x0a03;
 const NFT_MSG_NEWGEN: u16 = 0x0a0f;
 const NFT_MSG_GETGEN: u16 = 0x0a10;
 /// Size of `struct nfgenmsg`, with which the body of every nftables message starts.
 const NFGENMSG_BYTES: usize = 4;
 /// Every nftables object names its table in this attribute.
 const TABLE_ATTRIBUTE: u16 = 1;
+const CHAIN_NAME_ATTRIBUTE: u16 = 3;
 /// Size limit of the socket's receive buffer. The kernel does not allocate it in advance.
 const RECEIVE_BUFFER_BYTES: usize = 32 << 20;
 /// Maximum number of datagrams that one call of `drain` reads.
@@ -56,6 +58,8 @@ struct RulesetChanges {
     changed_by_agent: bool,
     /// Another program changed the node's tables, or may have done so.
     changed_by_other: bool,
+    /// The gate's generation in the last tables that the agent has written for it.
+    gate_generation: Option<u16>,
 }
 
 /// Subscriptions to the kernel's routing and nftables notifications.
@@ -157,10 +161,8 @@ impl Events {
             changes.agent_transaction = None;
             return;
         }
-        let name = body
-            .get(NFGENMSG_BYTES..)
-            .and_then(|attributes| netlink::text(attributes, TABLE_ATTRIBUTE))
-            .unwrap_or_default();
+        let attributes = body.get(NFGENMSG_BYTES..).unwrap_or_default();
+        let name = netlink::text(attributes, TABLE_ATTRIBUTE).unwrap_or_default();
         if name == table::MARKER_TABLE {
             changes.agent_transaction = generation(body);
             return;
@@ -177,6 +179,26 @@ impl Events {
             // after every change of the firewall. If that counted as a change too, the rewriting would never
             // end.
             changes.changed_by_agent = true;
+        } else if kind == NFT_MSG_NEWCHAIN
+            && let Some(chain) = netlink::text(attributes, CHAIN_NAME_ATTRIBUTE)
+            && let Some(generation) = super::gate::generation_of_chain(chain)
+        {
+            changes.gate_generation = Some(generation);
+        }
+    }
+
+    /// Returns a future that ends when the agent has committed the gate's tables of `generation`, after this call.
+    /// The kernel sends notifications only for a transaction that is already in force. The future never ends if
+    /// the notification is lost. Cancel-safe.
+    pub(super) fn gate_commit(&self, generation: u16) -> impl Future<Output = ()> {
+        self.poll_changes().gate_generation = None;
+        async move {
+            while self.poll_changes().gate_generation != Some(generation) {
+                match self.ruleset.readable().await {
+                    Ok(mut ready) => ready.clear_ready(),
+                    Err(_) => std::future::pending().await,
+                }
+            }
         }
     }
 

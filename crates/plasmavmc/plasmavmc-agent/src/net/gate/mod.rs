@@ -99,6 +99,11 @@ pub(super) fn proof_of_presence(table: &str) -> String {
     script
 }
 
+/// Returns the generation that a chain of the gate's tables records in its name, if it is that chain.
+pub(super) fn generation_of_chain(name: &str) -> Option<u16> {
+    name.strip_prefix("generation_")?.parse().ok()
+}
+
 fn is_agent_group(group: u32) -> bool {
     group >> 24 == u32::from(GROUP_PREFIX)
 }
@@ -179,7 +184,7 @@ impl Gate {
         let listing = String::from_utf8_lossy(&listing.stdout);
         Ok(listing
             .split_whitespace()
-            .filter_map(|word| word.strip_prefix("generation_")?.parse().ok())
+            .filter_map(generation_of_chain)
             .collect())
     }
 
@@ -219,10 +224,21 @@ impl Gate {
         self.programs.is_ok() && !has_no_ports
     }
 
+    pub(super) fn next_generation(&self) -> u16 {
+        self.generation.wrapping_add(1)
+    }
+
     /// Admits exactly these ports, without interrupting their traffic. If the ports or the firewall have
     /// changed, this moves to the next generation, which invalidates every saved ruleset. Fails if the
     /// kernel's ruleset is not the current one.
-    pub(super) async fn advance(&mut self, ports: Ports, firewall_has_changed: bool) -> Result<(), NetError> {
+    ///
+    /// `commit` may end only once the tables of [`Self::next_generation`] are in force.
+    pub(super) async fn advance(
+        &mut self,
+        ports: Ports,
+        firewall_has_changed: bool,
+        commit: impl Future<Output = ()>,
+    ) -> Result<(), NetError> {
         let has_tables_to_delete = !self.is_used() && !self.table_families.is_empty();
         if self.ports.are_known_to_be(&ports) && !firewall_has_changed && !has_tables_to_delete {
             return Ok(());
@@ -236,8 +252,8 @@ impl Gate {
                 self.table, self.generation
             );
         }
-        let next_generation = self.generation.wrapping_add(1);
-        self.replace_tables(&precondition, ports, next_generation).await?;
+        self.replace_tables(&precondition, ports, self.next_generation(), commit)
+            .await?;
         self.publish_generation()
     }
 
@@ -248,8 +264,13 @@ impl Gate {
         // updated here, so tables that are two ahead pass nothing.
         let rejected_generation = self.generation.wrapping_add(2);
         let no_precondition = "";
-        self.replace_tables(no_precondition, ports, rejected_generation)
-            .await
+        self.replace_tables(
+            no_precondition,
+            ports,
+            rejected_generation,
+            std::future::pending(),
+        )
+        .await
     }
 
     /// Stores the tables' generation in the map, so that the tc filters use it.
@@ -268,6 +289,7 @@ impl Gate {
         precondition: &str,
         ports: Ports,
         generation: u16,
+        commit: impl Future<Output = ()>,
     ) -> Result<(), NetError> {
         let table = &self.table;
         let mut script = precondition.to_owned();
@@ -289,7 +311,12 @@ impl Gate {
             }
         }
         if !script.is_empty() {
-            table::apply(&script).await?;
+            // After the commit, `nft` cannot exit until the kernel has freed the old tables, which takes about 15 ms.
+            // A starting guest need not wait for that.
+            tokio::select! {
+                result = table::apply(&script) => result?,
+                () = commit => {}
+            }
         }
         self.generation = generation;
         self.ports = AdmittedPorts::Known(ports);

@@ -87,7 +87,8 @@ impl State {
         // as lost until the call has succeeded.
         self.repairs.is_firewall_lost = true;
         let has_agent_changed_tables = self.events.take_written();
-        match self.gate.advance(ports, has_agent_changed_tables).await {
+        let commit = self.events.gate_commit(self.gate.next_generation());
+        match self.gate.advance(ports, has_agent_changed_tables, commit).await {
             Ok(()) => self.repairs.is_firewall_lost = false,
             Err(error) => {
                 tracing::warn!(error = %chain(&error), "cannot advance the firewall's generation");
@@ -155,7 +156,11 @@ impl State {
         self.events.take_written();
         let has_agent_changed_tables = true;
         self.gate
-            .advance(self.filtered_ports(), has_agent_changed_tables)
+            .advance(
+                self.filtered_ports(),
+                has_agent_changed_tables,
+                std::future::pending(),
+            )
             .await?;
         self.repairs.is_firewall_lost = false;
         overlay_result
