@@ -10,10 +10,13 @@
 //! Concurrent edits are RFC 2136 updates of the queried zone for Knot, and address changes of running VMs for
 //! FlashDNS. NSD does not accept edits.
 
+mod flood;
 mod load;
 mod primary;
 mod servers;
 mod stored;
+mod udp_paths;
+mod veth;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -46,10 +49,11 @@ const MAX_EDITED_ZONE_RECORDS: usize = 100_000;
 /// The core that runs everything except the server under test.
 const CLIENT_CORE: usize = 1;
 /// Required programs, each with its Debian package.
-const REQUIRED_PROGRAMS: [(&str, &str); 5] = [
+const REQUIRED_PROGRAMS: [(&str, &str); 6] = [
     ("/usr/bin/dnsperf", "dnsperf"),
     ("/usr/bin/nsupdate", "bind9-dnsutils"),
     ("/usr/bin/taskset", "util-linux"),
+    ("/usr/sbin/ethtool", "ethtool"),
     ("/usr/sbin/nsd", "nsd"),
     ("/usr/sbin/knotd", "knot"),
 ];

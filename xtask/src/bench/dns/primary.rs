@@ -14,35 +14,50 @@ use std::{
 
 use anyhow::{Context, Result};
 use hearth_tests::{Cmd, Platform, wait};
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
 
 use super::{
+    flood,
     load::completed_queries,
     servers::{scattered_index, versions},
+    udp_paths::{SOCKETS, UdpPaths},
+    veth::server_address,
 };
 use crate::bench::args::BenchArgs;
 use crate::bench::measurement::median;
 use crate::bench::procfs::{load_average, process_cpu_time};
 use crate::bench::programs::Programs;
 
-const NAME_COUNT: usize = 100_000;
+pub(super) const NAME_COUNT: usize = 100_000;
 const TSIG_SECRET: &str = "YmVuY2htYXJrLWJlbmNobWFyay1iZW5jaG1hcmstMzI=";
 const KNOT_PORT: u16 = 5301;
-const FLASHDNS_PORT: u16 = 5300;
-const UNSIGNED_ZONE: &str = "plain.example";
-const SIGNED_ZONE: &str = "signed.example";
+pub(super) const FLASHDNS_PORT: u16 = 5300;
+pub(super) const UNSIGNED_ZONE: &str = "plain.example";
+pub(super) const SIGNED_ZONE: &str = "signed.example";
+/// A zone with RSA-2048 keys, which FlashDNS imports.
+pub(super) const RSA_ZONE: &str = "rsa.example";
 /// A rate limit for dnsperf that is too high to be reached.
 const UNREACHABLE_RATE: u32 = 10_000_000;
 
 /// A running name server.
 #[derive(Clone, Copy)]
-struct Server {
-    port: u16,
-    pid: u32,
+pub(super) struct Server {
+    pub(super) port: u16,
+    pub(super) pid: u32,
 }
 
 impl Server {
     fn is_knot(self) -> bool {
         self.port == KNOT_PORT
+    }
+
+    /// Pins all threads of the server to a list of cores.
+    pub(super) fn pin(self, cores: &str) -> Result<()> {
+        let taskset = Cmd::new("taskset").words(&format!("-a -c -p {cores} {}", self.pid));
+        taskset.ok().map(drop)
     }
 }
 
@@ -61,8 +76,7 @@ enum Load {
     Updates,
 }
 
-/// The label, zone and load of each row of the table. `CompactDenials` must come after `Denials`, because it
-/// switches FlashDNS's denial mode for good.
+/// The label, zone and load of each row of the table.
 const ROWS: [(&str, &str, Load); 7] = [
     ("unsigned answers per CPU-second, UDP", UNSIGNED_ZONE, Load::Udp),
     ("unsigned answers per CPU-second, TCP", UNSIGNED_ZONE, Load::Tcp),
@@ -82,7 +96,32 @@ const ROWS: [(&str, &str, Load); 7] = [
 ];
 
 /// A running `knotd`, which is killed on drop.
-struct KnotProcess(Child);
+pub(super) struct KnotProcess(Child);
+
+impl KnotProcess {
+    /// Starts a server whose configuration and log are in `dir`.
+    pub(super) fn start(dir: &Path, config: &str) -> Result<Self> {
+        fs::create_dir_all(dir)?;
+        fs::write(dir.join("knot.conf"), config)?;
+        let child = std::process::Command::new("/usr/sbin/knotd")
+            .arg("-c")
+            .arg(dir.join("knot.conf"))
+            .stderr(fs::File::create(dir.join("knot.log"))?)
+            .spawn()?;
+        Ok(Self(child))
+    }
+
+    pub(super) fn server(&self, port: u16) -> Server {
+        Server {
+            port,
+            pid: self.0.id(),
+        }
+    }
+
+    pub(super) fn has_exited(&mut self) -> Result<bool> {
+        Ok(self.0.try_wait()?.is_some())
+    }
+}
 
 impl Drop for KnotProcess {
     fn drop(&mut self) {
@@ -92,23 +131,47 @@ impl Drop for KnotProcess {
 }
 
 fn start_knot(dir: &Path) -> Result<KnotProcess> {
-    fs::create_dir_all(dir.join("knot"))?;
     let dir_text = dir.display();
+    let veth_address = server_address(SOCKETS);
     let config = format!(
-        "server:\n  listen: 127.0.0.1@{KNOT_PORT}\n  rundir: {dir_text}\n  udp-workers: 1\n  tcp-workers: 1\n\
+        "server:\n  listen: [127.0.0.1@{KNOT_PORT}, {veth_address}@{KNOT_PORT}]\n  rundir: {dir_text}\n  \
+         udp-workers: 1\n  tcp-workers: 1\n\
+         policy:\n  - id: rsa\n    algorithm: rsasha256\n    ksk-size: 2048\n    zsk-size: 2048\n\
          database:\n  storage: {dir_text}/knot\nlog:\n  - target: stderr\n    any: warning\n\
          key:\n  - id: bench\n    algorithm: hmac-sha256\n    secret: {TSIG_SECRET}\n\
          acl:\n  - id: bench\n    key: bench\n    action: [transfer, update]\n\
          template:\n  - id: default\n    file: {dir_text}/zone\n    zonefile-sync: -1\n    acl: bench\n\
          zone:\n  - domain: {UNSIGNED_ZONE}\n  - domain: {SIGNED_ZONE}\n    dnssec-signing: on\n"
     );
-    fs::write(dir.join("knot.conf"), config)?;
-    Ok(KnotProcess(
-        std::process::Command::new("/usr/sbin/knotd")
-            .arg("-c")
-            .arg(dir.join("knot.conf"))
-            .spawn()?,
-    ))
+    KnotProcess::start(&dir.join("knot"), &config)
+}
+
+/// Adds [`RSA_ZONE`] to both servers, and waits until they have signed it.
+fn add_rsa_zone(platform: &Platform, dir: &Path, knot: Server) -> Result<()> {
+    let knot_config = dir.join("knot/knot.conf");
+    let zone = format!("  - domain: {RSA_ZONE}\n    dnssec-signing: on\n    dnssec-policy: rsa\n");
+    fs::write(&knot_config, fs::read_to_string(&knot_config)? + &zone)?;
+    kill(Pid::from_raw(knot.pid.cast_signed()), Signal::SIGHUP)?;
+
+    import_zone(platform, dir, RSA_ZONE)?;
+    let mut sign = platform.hearth(&format!("dns sign {RSA_ZONE}"));
+    for role in ["ksk", "zsk"] {
+        let key = dir.join(format!("{role}.pem"));
+        Cmd::new("openssl")
+            .words("genpkey -algorithm RSA -out")
+            .arg(&key)
+            .ok()?;
+        sign = sign.arg(format!("--{role}")).arg(key);
+    }
+    sign.ok()?;
+    wait_until_signed(FLASHDNS_PORT, RSA_ZONE)?;
+    wait_until_signed(knot.port, RSA_ZONE)
+}
+
+fn import_zone(platform: &Platform, dir: &Path, zone: &str) -> Result<()> {
+    platform.hearth(&format!("dns zone create {zone}")).ok()?;
+    let import = platform.hearth(&format!("dns import {zone}"));
+    import.arg(dir.join("zone")).ok().map(drop)
 }
 
 fn dig(port: u16, args: &str) -> Cmd {
@@ -117,12 +180,9 @@ fn dig(port: u16, args: &str) -> Cmd {
 
 fn start_flashdns(platform: &Platform, dir: &Path) -> Result<()> {
     platform.up_command("--only dns").ok()?;
+    UdpPaths::configure_flashdns(platform)?;
     for zone in [UNSIGNED_ZONE, SIGNED_ZONE] {
-        platform.hearth(&format!("dns zone create {zone}")).ok()?;
-        platform
-            .hearth(&format!("dns import {zone}"))
-            .arg(dir.join("zone"))
-            .ok()?;
+        import_zone(platform, dir, zone)?;
     }
     platform
         .hearth("dns key create bench --transfer --secret-stdin")
@@ -133,7 +193,7 @@ fn start_flashdns(platform: &Platform, dir: &Path) -> Result<()> {
 }
 
 /// Waits until a server has finished its background work, that is, until it uses under 3 % of a core.
-fn wait_until_idle(pid: u32) -> Result<()> {
+pub(super) fn wait_until_idle(pid: u32) -> Result<()> {
     const SAMPLE_TIME: Duration = Duration::from_millis(500);
     const IDLE_CPU_TIME: Duration = Duration::from_millis(15);
     let timeout_s = 300;
@@ -206,10 +266,7 @@ fn measure(server: Server, zone: &str, load: Load, input: &Path, seconds: u64) -
     } else {
         ("0", "1")
     };
-    // Pin all threads of the running server.
-    Cmd::new("taskset")
-        .words(&format!("-a -c -p {server_cores} {pid}"))
-        .ok()?;
+    server.pin(server_cores)?;
 
     let options = dnsperf_options(zone, load);
     let dnsperf = format!("dnsperf -s 127.0.0.1 -p {port} -Q {UNREACHABLE_RATE} -l {seconds} {options}");
@@ -255,18 +312,16 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
     Platform::scenario_with_binary(programs.hearthd.with_file_name("hearth"), |platform| {
         let dir = platform.sandbox().path();
         write_zone_file(dir)?;
+        let mut udp_paths = UdpPaths::create(dir)?;
         let knot_process = start_knot(dir)?;
         start_flashdns(platform, dir)?;
         let flashdns = Server {
             port: FLASHDNS_PORT,
             pid: platform.pid("flashdns")?,
         };
-        let knot = Server {
-            port: KNOT_PORT,
-            pid: knot_process.0.id(),
-        };
-        wait_until_signed(flashdns.port)?;
-        wait_until_signed(knot.port)?;
+        let knot = knot_process.server(KNOT_PORT);
+        wait_until_signed(flashdns.port, SIGNED_ZONE)?;
+        wait_until_signed(knot.port, SIGNED_ZONE)?;
 
         println!("| primary zones of {NAME_COUNT} names | FlashDNS | Knot | ratio |\n|---|---|---|---|");
         print_row(
@@ -296,12 +351,23 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
                 flashdns_rates.push(flashdns_rate.context(label)?);
                 knot_rates.push(knot_rate.context(label)?);
             }
+            if load == Load::CompactDenials {
+                platform
+                    .hearth(&format!("dns denial {SIGNED_ZONE} nsec --chain"))
+                    .ok()?;
+            }
             print_row(
                 label,
                 median(&flashdns_rates, |rate| *rate),
                 median(&knot_rates, |rate| *rate),
             );
         }
+
+        add_rsa_zone(platform, dir, knot)?;
+        wait_until_idle(flashdns.pid)?;
+        wait_until_idle(knot.pid)?;
+        udp_paths.compare(args, dir, flashdns, knot)?;
+        flood::run(platform, dir, flashdns)?;
 
         let rounds = args.rounds();
         let seconds = args.seconds();
@@ -327,15 +393,15 @@ fn write_zone_file(dir: &Path) -> Result<()> {
     Ok(())
 }
 
-fn wait_until_signed(port: u16) -> Result<()> {
+fn wait_until_signed(port: u16, zone: &str) -> Result<()> {
     let timeout_s = 600;
     wait::until_ok("the zone is signed", timeout_s, || {
         std::thread::sleep(Duration::from_secs(1));
         // `h7x` does not exist. In the NSEC chain it falls just before `h8`, so the denial names `h8` once
         // the chain is built.
-        dig(port, &format!("+dnssec h7x.{SIGNED_ZONE}"))
+        dig(port, &format!("+dnssec h7x.{zone}"))
             .ok()?
-            .expect_text(&["h8.signed"])
+            .expect_text(&[&format!("h8.{zone}")])
             .map(drop)
     })
 }
