@@ -123,7 +123,8 @@ impl Snapshot {
     }
 
     /// Loads the signed row of each name that exists, and that of the link which covers each other name.
-    fn prefetch_signed_rows(&self, names: &[&[u8]], (chain, signed_rows): ChainWithTree<'_>) {
+    fn prefetch_signed_rows(&self, names: &[&[u8]], chain_with_rows: ChainWithTree<'_>) {
+        let (chain, signed_rows) = chain_with_rows;
         let mut locations = [None; PREFETCH_BATCH_SIZE];
         let mut free_locations = locations.iter_mut();
         let mut missing = Vec::with_capacity(names.len());
