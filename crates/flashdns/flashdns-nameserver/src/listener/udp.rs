@@ -41,6 +41,8 @@ pub async fn run(
         let stop = stop.clone();
         let body = move || {
             let result = serve(&socket, &shared, &stop);
+            // The socket must be closed when the task ends.
+            drop(socket);
             // The receiver is gone only when the process is exiting.
             let _ = result_sender.send(result);
         };

@@ -287,6 +287,8 @@ fn everything_else_goes_to_the_kernel() {
             clients.connect();
             fixture.wait_for_xdp(clients, SERVER_V4).await;
             fixture.server.stop().await;
+            // A socket that stayed open would get a share of the next server's queries.
+            UdpSocket::bind("0.0.0.0:53").unwrap();
             let authorizer = Some(fixture.iam.authorizer());
             fixture.server = fixture.env.serve_config(&fixture.config, authorizer).await;
             fixture.wait_for_xdp(clients, SERVER_V4).await;

@@ -34,11 +34,15 @@ const SENDING_WAIT: Duration = Duration::from_millis(1);
 pub(super) struct Worker {
     thread: Option<JoinHandle<io::Result<()>>>,
     stop: Arc<AtomicBool>,
+    addresses: Arc<ArcSwap<HostAddresses>>,
 }
 
 impl Drop for Worker {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
+        // The thread may live for another `IDLE_WAIT`. It must not keep the listeners' sockets open, because the
+        // kernel would give them queries that are meant for the next server.
+        self.addresses.store(Arc::default());
     }
 }
 
@@ -53,7 +57,7 @@ impl Worker {
         let mut server = QueueServer {
             queue,
             interface_index,
-            addresses,
+            addresses: addresses.clone(),
             shared,
             stop: stop.clone(),
             reply: Vec::with_capacity(MAX_UDP_REPLY),
@@ -64,6 +68,7 @@ impl Worker {
         Ok(Self {
             thread: Some(thread),
             stop,
+            addresses,
         })
     }
 
