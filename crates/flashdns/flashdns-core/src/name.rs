@@ -145,6 +145,15 @@ pub fn wire_len(wire: &[u8]) -> Option<usize> {
     }
 }
 
+/// Copies a name in wire format into `buffer`, in lower case. Returns `None` if it is too long.
+#[inline]
+pub(crate) fn to_lowercase<'b>(name: &[u8], buffer: &'b mut [u8; MAX_NAME]) -> Option<&'b [u8]> {
+    let lower = buffer.get_mut(..name.len())?;
+    lower.copy_from_slice(name);
+    lower.make_ascii_lowercase();
+    Some(lower)
+}
+
 /// Returns a wire-form name without its first label, or `None` for the root and for malformed input.
 pub(crate) fn parent(wire: &[u8]) -> Option<&[u8]> {
     match wire.first() {

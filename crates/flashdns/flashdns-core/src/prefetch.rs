@@ -11,6 +11,7 @@ use crate::{
     dnssec::chain::ChainWithTree,
     limits::{MAX_NAME, PREFETCH_BATCH_SIZE},
     message,
+    name::to_lowercase,
     primary::Viewer,
     shard::Shard,
     tree::Snapshot,
@@ -30,13 +31,6 @@ type Locations<'a> = [Option<(&'a Shard, u32)>; PREFETCH_BATCH_SIZE];
 struct SignedQuery<'a> {
     tree: &'a Snapshot,
     name: &'a [u8],
-}
-
-fn to_lowercase<'b>(name: &[u8], buffer: &'b mut [u8; MAX_NAME]) -> Option<&'b [u8]> {
-    let lower = buffer.get_mut(..name.len())?;
-    lower.copy_from_slice(name);
-    lower.make_ascii_lowercase();
-    Some(lower)
 }
 
 fn has_do_bit(query: &[u8]) -> bool {

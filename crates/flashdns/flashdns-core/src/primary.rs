@@ -194,10 +194,7 @@ impl Snapshot {
     ) -> Option<&OwnTreeZone> {
         let zones = self.own_tree_zones.as_deref()?;
         let mut buffer = [0; MAX_NAME];
-        let lower_name = buffer.get_mut(..name.len())?;
-        lower_name.copy_from_slice(name);
-        lower_name.make_ascii_lowercase();
-        let lower_name = &*lower_name;
+        let lower_name = crate::name::to_lowercase(name, &mut buffer)?;
 
         // A DS record belongs to the parent zone (RFC 4035, 3.1.4.1). A DS query is therefore looked up by
         // the parent name, if some zone here serves that name.

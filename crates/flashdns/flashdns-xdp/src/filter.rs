@@ -1,7 +1,8 @@
 //! The XDP program that hands datagrams for certain addresses to the queues.
 //!
-//! It takes only untagged frames to the interface's own MAC address, with a whole UDP datagram directly behind a plain IP header. VLAN tags, IP
-//! options, extension headers, fragments and jumbo frames go to the kernel, and so reach the sockets.
+//! It takes only untagged frames to the interface's own MAC address, with a whole UDP datagram directly behind a plain
+//! IP header. VLAN tags, IP options, extension headers, fragments and jumbo frames go to the kernel, and so reach the
+//! sockets.
 
 use std::{
     collections::BTreeSet,

@@ -97,6 +97,10 @@ fn check_programs() -> Result<()> {
 /// core to the servers.
 fn prepare() -> Result<()> {
     check_programs()?;
+    pin_to_client_core()
+}
+
+fn pin_to_client_core() -> Result<()> {
     let mut cpus = CpuSet::new();
     cpus.set(CLIENT_CORE)?;
     let this_thread = Pid::from_raw(0);

@@ -8,13 +8,9 @@ use std::{
 
 use anyhow::{Context, Result};
 use hearth_tests::{Cmd, Platform, wait};
-use nix::{
-    sched::{CpuSet, sched_setaffinity},
-    unistd::Pid,
-};
 
 use super::{
-    CLIENT_CORE,
+    pin_to_client_core,
     primary::{FLASHDNS_PORT, KnotProcess, NAME_COUNT, RSA_ZONE, SIGNED_ZONE, Server, UNSIGNED_ZONE},
     servers::scattered_index,
     veth::{Load, VethPair, server_address, server_interface},
@@ -109,9 +105,7 @@ impl UdpPaths {
         flashdns: Server,
         knot: Server,
     ) -> Result<()> {
-        let mut cpus = CpuSet::new();
-        cpus.set(CLIENT_CORE)?;
-        sched_setaffinity(Pid::from_raw(0), &cpus)?;
+        pin_to_client_core()?;
         let knot_xdp = start_knot_with_xdp(dir)?;
 
         println!(

@@ -78,9 +78,7 @@ impl<'a> Responder<'_, 'a> {
         set: Set<'a>,
     ) -> Option<Node<'a>> {
         let mut buffer = [0; MAX_NAME];
-        let lower = buffer.get_mut(..owner.len())?;
-        lower.copy_from_slice(owner);
-        lower.make_ascii_lowercase();
+        let lower = crate::name::to_lowercase(owner, &mut buffer)?;
         if let Some(node) = self.find_precomputed(zone, lower, set.rtype, |signed| signed == set) {
             return Some(node);
         }
