@@ -53,6 +53,8 @@ pub(super) struct Realm {
     pub(super) enabled: Option<bool>,
     #[serde(deserialize_with = "or_default")]
     pub(super) verify_email: bool,
+    pub(super) login_with_email_allowed: Option<bool>,
+    pub(super) duplicate_emails_allowed: Option<bool>,
     #[serde(deserialize_with = "or_default")]
     pub(super) users: Vec<User>,
     #[serde(deserialize_with = "or_default")]
