@@ -12,6 +12,7 @@ use crate::audit_log::{AuditLog, Audited};
 use crate::limiter::{Limiter, PollTracker};
 use crate::metrics::Metrics;
 use crate::seal::Sealer;
+use crate::state::anonymous_writes::AnonymousWriteLimits;
 use crate::state::hashing::HashingPool;
 use crate::state::key_files::KeyFiles;
 use crate::state::openid::OpenIdState;
@@ -91,6 +92,7 @@ pub(crate) struct Inner {
     /// - password resets;
     /// - users' changes to their own account and API keys.
     pub(crate) self_service_limiter: Limiter,
+    pub(crate) anonymous_writes: AnonymousWriteLimits,
     pub(crate) metrics: Metrics,
     pub(crate) audit_log: AuditLog,
     pub(crate) archive: Archive,

@@ -25,7 +25,7 @@
 //! | layer | modules |
 //! |---|---|
 //! | entry | `http`, `lifecycle`, `references` |
-//! | protocols and self-service | `openid`, `federation`, `scim`, `import`, `account` |
+//! | protocols and self-service | `openid`, `federation`, `scim`, `import`, `account`, `registration` |
 //! | authentication | `sign_in`, `ldap`, `sessions` |
 //! | resources | `users`, `credentials`, `access`, `projects`, `trust`, `settings`, `audit` |
 //! | the handle | `aegis`; `mutate`, the write path of the policy; `labels` |
@@ -69,6 +69,7 @@ mod password_hash;
 mod policy;
 mod projects;
 pub mod references;
+mod registration;
 pub mod scim;
 pub mod seal;
 mod sessions;
@@ -93,11 +94,12 @@ pub use lifecycle::restore::RevocationSnapshotFile;
 pub use lifecycle::setup::Secrets;
 pub use metrics::Metrics;
 pub use mutate::WithRevision;
+pub use registration::{CompletedRegistration, NewAccount, RegistrationDetails};
 pub use sessions::browser::Browser;
 pub use sessions::exchange::TokenExchangeRequest;
 pub use sessions::tokens::SessionError;
 pub use settings::sign_in::{Branding, MAX_LOGO_BYTES};
-pub use sign_in::browser::BrowserSignIn;
+pub use sign_in::browser::{BrowserSignIn, PasswordSignIn};
 pub use sign_in::passkeys::{Passkey, PasskeyAssertion};
 pub use sign_in::totp::NewFactor;
 pub use state::key_files::KeyFiles;

@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -105,6 +105,44 @@ impl Limiter {
     }
 }
 
+/// Limits, by source address, an anonymous request that stores a record.
+#[derive(Debug)]
+pub(crate) struct RequestLimiter {
+    burst: u32,
+    refill: Duration,
+    addresses: Mutex<HashMap<IpAddr, Instant>>,
+}
+
+impl RequestLimiter {
+    /// Allows `burst` requests at once, and then one in each `refill`.
+    pub(crate) fn new(burst: u32, refill: Duration) -> Self {
+        Self {
+            burst,
+            refill,
+            addresses: Mutex::default(),
+        }
+    }
+
+    /// Counts a request, or fails with 429 if the address has reached its limit. The addresses of an IPv6 /64
+    /// share one limit, because a single host can use them all.
+    pub(crate) fn admit(&self, address: IpAddr, now: Instant) -> Result<(), ApiError> {
+        let source = match address.to_canonical() {
+            IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
+            ipv4 => ipv4,
+        };
+        let mut addresses = self.addresses.lock().unwrap_or_else(PoisonError::into_inner);
+        refuse_when_limited(time_until_token(
+            &addresses,
+            &source,
+            now,
+            self.burst,
+            self.refill,
+        ))?;
+        take_token(&mut addresses, source, now, self.refill);
+        Ok(())
+    }
+}
+
 /// The time of each pending device's last poll, used to detect devices that poll too fast.
 #[derive(Debug, Default)]
 pub(crate) struct PollTracker(Mutex<HashMap<String, Instant>>);
@@ -163,6 +201,29 @@ mod tests {
             "guessing across many names must be throttled"
         );
         assert_eq!(limiter.wait_time(owner, "somebody", now), Duration::ZERO);
+    }
+
+    #[test]
+    fn requests_are_limited_by_address_or_ipv6_network() {
+        let refill = Duration::from_secs(60);
+        let limiter = RequestLimiter::new(1, refill);
+        let now = Instant::now();
+        for (address, at, is_admitted) in [
+            ("192.0.2.1", now, true),
+            ("192.0.2.1", now, false),
+            ("::ffff:192.0.2.1", now, false),
+            ("192.0.2.2", now, true),
+            ("192.0.2.1", now + refill, true),
+            ("2001:db8::1", now, true),
+            ("2001:db8::2", now, false),
+            ("2001:db8:0:1::1", now, true),
+        ] {
+            assert_eq!(
+                limiter.admit(address.parse().unwrap(), at).is_ok(),
+                is_admitted,
+                "{address}"
+            );
+        }
     }
 
     #[test]

@@ -7,34 +7,12 @@ use hearth_service::error::{ApiError, ErrorKind};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::records::VERSION;
+pub use crate::records::FeatureLevelRecord;
 use crate::{AegisClient, ClientError};
 
 /// The key of the [`FeatureLevelRecord`]. A cluster that an earlier release created has no record until its
 /// upgrade is finalized.
 pub const KEY: &str = "/aegis/v1/public/settings/feature-level";
-
-/// The stored level. Every later build must be able to read it, so fields are only added.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FeatureLevelRecord {
-    /// The format version.
-    v: u32,
-    level: u32,
-}
-
-impl FeatureLevelRecord {
-    /// The record of this build's level.
-    pub const NEWEST: Self = Self {
-        v: VERSION,
-        level: FeatureLevel::NEWEST.0,
-    };
-
-    /// Returns the level in `record`, or the previous release's level if there is no record.
-    #[must_use]
-    pub fn level_of(record: Option<Self>) -> FeatureLevel {
-        record.map_or(FeatureLevel::PREVIOUS, |record| FeatureLevel(record.level))
-    }
-}
 
 /// Reads the cluster's level, linearizably.
 ///

@@ -46,6 +46,10 @@ pub struct ProfileRecord {
     /// address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub shared_email: Option<String>,
+    /// An imported address with which the user may sign in, although it is not verified. It counts only while
+    /// it equals `email` and no other user has it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sign_in_email: Option<String>,
     /// Whether the user, or every member of the group, needs a second factor to sign in.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub require_mfa: bool,
@@ -89,6 +93,30 @@ pub struct SignInSettingsRecord {
     pub require_mfa: bool,
     /// Whether an SMTP server is configured.
     pub sends_email: bool,
+    /// The maximum lifetime of a browser session. For each lifetime and timeout, `None` selects the default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub session_lifetime_s: Option<u64>,
+    /// How long a browser session lasts without use; 0 for no limit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub session_idle_timeout_s: Option<u64>,
+    /// Whether the sign-in page offers "Remember me".
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub remember_me: bool,
+    /// The lifetime of a remembered browser session.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub remember_me_lifetime_s: Option<u64>,
+    /// The maximum lifetime of a CLI session.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cli_session_lifetime_s: Option<u64>,
+    /// How long a CLI session lasts without use.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cli_session_idle_timeout_s: Option<u64>,
+    /// The groups that new users join. The list may name groups that have since been deleted.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub default_groups: Vec<PrincipalId>,
+    /// Whether anybody with an email address may create an account.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub self_registration: bool,
 }
 
 /// The version of a placeholder for an unreadable record. It is newer than any real version, which keeps

@@ -5,6 +5,7 @@
 //! record that it cannot read grants nothing. Every transaction that changes a record also writes
 //! [`POLICY_KEY`], so a reader can verify from that key's revision that it has seen every change.
 
+use feature_tables::FeatureLevel;
 use hearth_types::{BindingId, DenyId, FolderId, Name, OrganisationId, PrincipalId, ProjectId, RoleId};
 use iam_authn::SecretHash;
 use iam_authz::{Cap, Condition, Node, PrincipalKind, RoleRef, Subject};
@@ -103,6 +104,28 @@ pub struct PolicyRecord {
     pub v: u32,
     /// Incremented by every policy change.
     pub generation: u64,
+}
+
+/// The cluster's feature level. Every later build must be able to read it, so fields are only added.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FeatureLevelRecord {
+    /// The format version.
+    v: u32,
+    level: u32,
+}
+
+impl FeatureLevelRecord {
+    /// The record of this build's level.
+    pub const NEWEST: Self = Self {
+        v: VERSION,
+        level: FeatureLevel::NEWEST.0,
+    };
+
+    /// Returns the level in `record`, or the previous release's level if there is no record.
+    #[must_use]
+    pub fn level_of(record: Option<Self>) -> FeatureLevel {
+        record.map_or(FeatureLevel::PREVIOUS, |record| FeatureLevel(record.level))
+    }
 }
 
 /// A user or service account.

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::str::FromStr;
 use std::sync::{Arc, OnceLock};
 
+use feature_tables::FeatureLevel;
 use hearth_service::format::Format;
 use hearth_types::{DenyId, PrincipalId};
 use iam_authn::federation::claimed_issuer;
@@ -21,9 +22,10 @@ use uuid::Uuid;
 use crate::RevocationList;
 use crate::index::{Index, IndexEntry, IndexKey};
 use crate::records::{
-    APPLICATION_ACTION_PREFIX, ApiKeyRecord, ApplicationRecord, BindingRecord, DenyRecord, FolderRecord,
-    GroupRecord, IssuerRecord, OrganisationRecord, PUBLIC_PREFIX, PrincipalRecord, ProfileRecord,
-    ProjectRecord, RoleRecord, SignInSettingsRecord, SigningKeyRecord, VERSION,
+    APPLICATION_ACTION_PREFIX, ApiKeyRecord, ApplicationRecord, BindingRecord, DenyRecord,
+    FeatureLevelRecord, FolderRecord, GroupRecord, IssuerRecord, OrganisationRecord, PUBLIC_PREFIX,
+    PrincipalRecord, ProfileRecord, ProjectRecord, RoleRecord, SignInSettingsRecord, SigningKeyRecord,
+    VERSION,
 };
 
 const FORMAT: Format = Format::new("the Aegis record", VERSION);
@@ -43,6 +45,7 @@ pub struct Snapshot {
     profiles: imbl::OrdMap<PrincipalId, Arc<ProfileRecord>>,
     revocations: BTreeMap<PrincipalId, Arc<RevocationList>>,
     sign_in_settings: SignInSettingsRecord,
+    feature_level: Option<FeatureLevelRecord>,
     revision: i64,
 }
 
@@ -144,6 +147,12 @@ impl Snapshot {
     #[must_use]
     pub const fn sign_in_settings(&self) -> &SignInSettingsRecord {
         &self.sign_in_settings
+    }
+
+    /// The cluster's feature level. It never decreases, so a stale snapshot can only report too low a level.
+    #[must_use]
+    pub fn feature_level(&self) -> FeatureLevel {
+        FeatureLevelRecord::level_of(self.feature_level)
     }
 
     /// The applications that define permissions, by name.
@@ -267,6 +276,7 @@ impl Snapshot {
             "profiles" => self.apply_profile(id, value),
             "revocations" => self.apply_revocations(id, value),
             "settings" if id == "sign-in" => self.apply_sign_in_settings(value),
+            "settings" if id == "feature-level" => self.apply_feature_level(value),
             _ => Ok(()),
         }
     }
@@ -331,6 +341,13 @@ impl Snapshot {
             return Err(UnreadableRecord);
         };
         self.sign_in_settings = record;
+        Ok(())
+    }
+
+    fn apply_feature_level(&mut self, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
+        self.feature_level = None;
+        let Some(value) = value else { return Ok(()) };
+        self.feature_level = Some(parse_record(value)?);
         Ok(())
     }
 

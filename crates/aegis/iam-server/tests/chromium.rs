@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use crate::common::relying_party::call;
 use crate::common::{PASSWORD, tls};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -117,6 +118,18 @@ impl Driver {
             .await;
     }
 
+    async fn cookie(&self, name: &str) -> Value {
+        let request = self.http.get(format!("{}/cookie/{name}", self.session_url));
+        let response: Value = request.send().await.unwrap().json().await.unwrap();
+        response["value"].clone()
+    }
+
+    /// Runs the body of a JavaScript function in the page, and returns its result, or that of its promise.
+    pub(crate) async fn evaluate(&self, script: &str) -> Value {
+        self.post("execute/sync", json!({"script": script, "args": []}))
+            .await
+    }
+
     async fn delete_cookies(&self) {
         let url = format!("{}/cookie", self.session_url);
         self.http.delete(url).send().await.unwrap();
@@ -130,8 +143,7 @@ impl Driver {
     /// Waits until the page contains `text`.
     pub(crate) async fn wait_for_text(&self, text: &str) {
         wait::until_async(&format!("the page shows `{text}`"), WAIT_TIMEOUT, async || {
-            let script = json!({"script": "return document.body?.innerText ?? ''", "args": []});
-            let page = self.post("execute/sync", script).await;
+            let page = self.evaluate("return document.body?.innerText ?? ''").await;
             wait::require(page.as_str().is_some_and(|page| page.contains(text)), || {
                 page.to_string()
             })
@@ -189,10 +201,20 @@ async fn passkey_is_registered_and_signs_in() {
     browser.wait_for_text("telephone").await;
 
     // Without the session cookie, the passkey signs in with no username or password.
+    call(
+        &server,
+        &root,
+        "PATCH",
+        "/v1/sign-in-settings",
+        json!({"remember_me": true}),
+    )
+    .await;
     browser.delete_cookies().await;
     browser.open(&format!("{url}/account")).await;
+    browser.click("[name=remember]").await;
     browser.click("[data-passkey] button").await;
     browser.wait_for_text("You are signed in as root").await;
+    assert!(browser.cookie("__Host-hearth").await["expiry"].is_number());
     browser.wait_for_text("used today").await;
     let audit_log = server.get("/v1/audit?limit=1", &root).await;
     assert!(audit_log.text.contains("by passkey"), "{}", audit_log.text);

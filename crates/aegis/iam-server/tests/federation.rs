@@ -252,6 +252,10 @@ impl FakeProvider {
     }
 }
 
+pub(crate) async fn register_provider_that_creates_users(server: &Server, root: &str) {
+    FakeProvider::start_registered("corp", server, root).await;
+}
+
 #[tokio::test]
 async fn user_signs_in_through_another_aegis() {
     // Register the local server as a client of the upstream server, and the upstream as the provider `corp`.
@@ -903,5 +907,23 @@ async fn a_sign_in_at_another_provider_expires() {
             status,
             "after {age_s} s"
         );
+    }
+}
+
+#[tokio::test]
+async fn a_providers_new_user_joins_the_default_groups_once() {
+    let (server, root) = bootstrapped().await;
+    let corp = FakeProvider::start_registered("corp", &server, &root).await;
+    let no_members = json!({"members": []});
+    call(&server, &root, "PUT", "/v1/groups/everyone", no_members.clone()).await;
+    let settings = json!({"default_groups": ["everyone"]});
+    call(&server, &root, "PATCH", "/v1/sign-in-settings", settings).await;
+    corp.set_userinfo(json!({"sub": DEFAULT_SUB, "preferred_username": "ada"}));
+
+    for expected_members in [json!(["user/ada"]), json!([])] {
+        assert!(corp.try_sign_in("corp", &server, json!({})).await.is_some());
+        let group = server.get("/v1/groups/everyone", &root).await;
+        assert_eq!(group.json()["members"], expected_members);
+        call(&server, &root, "PUT", "/v1/groups/everyone", no_members.clone()).await;
     }
 }

@@ -213,12 +213,12 @@ async fn service_account_keys_need_the_same_permissions_as_secrets() {
     assert!(remaining.iter().all(|stored| !stored.key.contains("/api-keys/")));
 }
 
-/// Sets the timestamp at `pointer` to the start of 1970, in every record under the key prefix `prefix`.
+/// Sets the timestamp at `pointer` to an hour ago, in every record under the key prefix `prefix`.
 async fn backdate(server: &Server, prefix: &str, pointer: &str) {
     let store = memory_store(server);
     for stored in store.list(prefix).await.unwrap() {
         let mut record: Value = stored.read().unwrap();
-        *record.pointer_mut(pointer).unwrap() = json!(1);
+        *record.pointer_mut(pointer).unwrap() = json!(hearth_service::clock::now_s() - 3600);
         store
             .commit(Commit::default().put(&stored.key, &record))
             .await

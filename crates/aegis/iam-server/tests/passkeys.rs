@@ -4,6 +4,7 @@
 mod refusals;
 
 use crate::common::browser::{Browser, field, redirect_target};
+use crate::common::relying_party::call;
 use crate::common::{PASSWORD, RequestAuth, Server, TestResponse, URL, bootstrapped};
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair, KeyPair as _};
@@ -389,5 +390,46 @@ async fn a_challenge_expires() {
         let fields = device.sign(&base64url(challenge.unwrap()), FLAGS_USER_VERIFIED);
         let response = submit_assertion(&server, &mut Browser::default(), &fields).await;
         assert_eq!(response.status, status);
+    }
+}
+
+#[tokio::test]
+async fn remember_me_applies_to_passkeys() {
+    let (server, root) = bootstrapped().await;
+    let change_settings = |settings| call(&server, &root, "PATCH", "/v1/sign-in-settings", settings);
+    change_settings(serde_json::json!({"remember_me": true})).await;
+    let mut signed_in = signed_in_browser(&server, "root").await;
+    let (mut device, _) = Device::register(&server, &mut signed_in, "one").await;
+    let is_persistent = |response: TestResponse| {
+        response.headers["set-cookie"]
+            .to_str()
+            .unwrap()
+            .contains("Max-Age")
+    };
+    let fields = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED);
+    assert!(!is_persistent(
+        submit_assertion(&server, &mut signed_in, &fields).await
+    ));
+
+    let mut fields = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED);
+    fields.push(("remember", "true".to_owned()));
+    assert!(is_persistent(
+        submit_assertion(&server, &mut Browser::default(), &fields).await
+    ));
+
+    // As a second factor, the passkey keeps what the user chose with the password.
+    change_settings(serde_json::json!({"require_mfa": true})).await;
+    for mut browser in [Browser::default(), signed_in] {
+        let password = [
+            ("then", "/account"),
+            ("username", "root"),
+            ("password", PASSWORD),
+            ("remember", "true"),
+        ];
+        let prompt = browser.submit(&server, "/sign-in", &password).await;
+        let fields = device.sign(&attribute(&prompt.text, "data-challenge"), FLAGS_USER_VERIFIED);
+        assert!(is_persistent(
+            submit_assertion(&server, &mut browser, &fields).await
+        ));
     }
 }

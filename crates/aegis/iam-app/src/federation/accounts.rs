@@ -114,7 +114,7 @@ fn user_sync_commit(
 }
 
 impl ProviderRecord {
-    pub(super) fn creates_users(&self) -> bool {
+    pub(crate) fn creates_users(&self) -> bool {
         self.client.as_ref().is_some_and(|client| client.creates_users)
     }
 }
@@ -187,8 +187,9 @@ impl Aegis {
         };
         let actor = AuditActor::principal(&Subject::User(principal), name, caller);
         let creation = self.mutate_as(&actor, |snapshot| {
-            let commit =
-                link_commit(provider, sub, principal).create_external_user(snapshot, principal, &user)?;
+            let commit = link_commit(provider, sub, principal)
+                .create_external_user(snapshot, principal, &user)?
+                .join_default_groups(snapshot, principal)?;
             Ok(Plan {
                 value: principal,
                 commit,

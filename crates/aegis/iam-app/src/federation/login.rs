@@ -230,11 +230,12 @@ impl Aegis {
         // Start the session. Aegis applies its own MFA rules unless it trusts the provider's second factor.
         // `fed` (federated) and `mfa` become the session's `amr` values.
         let audit_detail = format!("by the provider {}", provider.name);
+        let user = AuthenticatedUser {
+            principal,
+            account: &account,
+            remember: false,
+        };
         let signed_in = if provider.trust_mfa && claims.is_mfa(&provider.rules) {
-            let user = AuthenticatedUser {
-                principal,
-                account: &account,
-            };
             let audit_detail = format!("{audit_detail}, with its second factor");
             let no_other_writes = Commit::default();
             let started = self.start_session(
@@ -247,15 +248,8 @@ impl Aegis {
             );
             BrowserSignIn::Complete(started.await?)
         } else {
-            self.after_first_factor(
-                principal,
-                &account,
-                "fed",
-                &audit_detail,
-                previous_session,
-                caller,
-            )
-            .await?
+            self.after_first_factor(user, "fed", &audit_detail, previous_session, caller)
+                .await?
         };
         Ok((signed_in, login_state.return_to))
     }

@@ -21,6 +21,7 @@ use crate::state::provider_cache::discover;
 use crate::store::records::VERSION;
 use crate::store::trust_records::{ClaimRules, LINKS, PROVIDERS, ProviderRecord, RegistrationRecord};
 use crate::store::{ABSENT_REVISION, Commit, StoreError, StoredEntry};
+use crate::users::default_groups::authorize_default_groups;
 
 const SET_PROVIDER_ACTION: &str = "iam.provider.set";
 const MAX_PROVIDERS: usize = 32;
@@ -236,7 +237,7 @@ impl Aegis {
     }
 
     /// Builds the stored form of Aegis's client registration, with the secret encrypted. A registration that
-    /// lets the provider create users requires the caller to have that permission too.
+    /// lets the provider create users requires the caller to be allowed to create them too.
     fn registration_record(
         &self,
         context: &OpContext,
@@ -244,6 +245,7 @@ impl Aegis {
     ) -> Result<RegistrationRecord, ApiError> {
         if client.creates_users {
             context.check("iam.user.create", &ResourceRef::Root)?;
+            authorize_default_groups(context, &self.authorizer().snapshot())?;
         }
         let secret = Sealed::new(
             &self.inner.sealer,

@@ -26,6 +26,7 @@ use serde::de::DeserializeOwned;
 use super::extract::host;
 use super::oauth::no_store;
 use crate::aegis::Aegis;
+use crate::sessions::browser::Browser;
 use crate::settings::sign_in::Branding;
 use crate::trust::issuers::is_same_origin;
 
@@ -311,9 +312,22 @@ pub fn set_cookie(response: Response, value: &str) -> Response {
     set_named_cookie(response, SESSION_COOKIE_NAME, value)
 }
 
+/// Sets the cookie of a session. The cookie outlasts the browser's process only if the session is remembered.
+pub fn set_session_cookie(response: Response, aegis: &Aegis, browser: &Browser) -> Response {
+    let lifetime_s = aegis.cookie_lifetime_s(browser);
+    append_cookie(response, SESSION_COOKIE_NAME, &browser.cookie(), lifetime_s)
+}
+
 /// Sets the cookie `name`. An empty `value` deletes it.
-pub fn set_named_cookie(mut response: Response, name: &str, value: &str) -> Response {
-    let max_age = if value.is_empty() { "; Max-Age=0" } else { "" };
+pub fn set_named_cookie(response: Response, name: &str, value: &str) -> Response {
+    let lifetime_s = value.is_empty().then_some(0);
+    append_cookie(response, name, value, lifetime_s)
+}
+
+fn append_cookie(mut response: Response, name: &str, value: &str, lifetime_s: Option<u64>) -> Response {
+    let max_age = lifetime_s
+        .map(|seconds| format!("; Max-Age={seconds}"))
+        .unwrap_or_default();
     let text = format!("{name}={value}; Path=/; Secure; HttpOnly; SameSite=Lax{max_age}");
     if let Ok(text) = HeaderValue::from_str(&text) {
         response.headers_mut().append(header::SET_COOKIE, text);

@@ -62,6 +62,29 @@ impl<'a> Ldap<'a> {
         Ok(directories)
     }
 
+    /// Returns whether any directory has a user with this login name, synchronized or not.
+    ///
+    /// # Errors
+    /// 503 if a directory does not answer, because it may have such a user.
+    pub(crate) async fn has_user(&self, login_name: &str) -> Result<bool, ApiError> {
+        for StoredDirectory { record, .. } in self.stored_directories().await? {
+            let unavailable = |error: ApiError| {
+                tracing::warn!(directory = %record.name, error = error.message, "cannot search the directory");
+                ApiError::new(ErrorKind::Unavailable, "the user directory is unavailable")
+                    .hint("try again later")
+            };
+            let mut connection = Connection::open(&record.server).await.map_err(unavailable)?;
+            let entry = connection
+                .find_user(&record, login_name)
+                .await
+                .map_err(unavailable)?;
+            if entry.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     async fn stored_directory(&self, name: &str) -> Result<StoredDirectory, ApiError> {
         let mut directories = self.stored_directories().await?.into_iter();
         directories

@@ -25,6 +25,7 @@ use crate::limiter::{Limiter, PollTracker};
 use crate::metrics::Metrics;
 use crate::mutate::read_policy_version;
 use crate::seal::{Sealed, Sealer};
+use crate::state::anonymous_writes::AnonymousWriteLimits;
 use crate::state::hashing::HashingPool;
 use crate::state::openid::OpenIdState;
 use crate::state::provider_cache::ProviderCache;
@@ -117,6 +118,7 @@ impl Aegis {
                 failure_audit_limiter: Limiter::default(),
                 reset_queue: ResetQueue::default(),
                 self_service_limiter: Limiter::default(),
+                anonymous_writes: AnonymousWriteLimits::default(),
                 metrics,
                 audit_log,
                 policy_lock: tokio::sync::Mutex::default(),

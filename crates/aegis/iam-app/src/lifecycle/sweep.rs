@@ -1,6 +1,6 @@
 //! Deletes expired records: sessions, device requests, authorization codes, refresh tokens, revocation lists,
-//! the grants behind database certificates, and the markers of used client assertions. The sweep is
-//! level-triggered and idempotent, and every replica runs it.
+//! pending registrations, long links, the grants behind database certificates, and the markers of used client
+//! assertions. The sweep is level-triggered and idempotent, and every replica runs it.
 
 use hearth_service::clock::now_ms;
 use iam_client::{REVOCATIONS, RevocationList};
@@ -9,11 +9,12 @@ use serde::de::DeserializeOwned;
 use crate::aegis::Aegis;
 use crate::store::openid_records::{
     BROWSERS, BrowserRecord, CHAINS, CLIENT_DEVICES, CODES, ChainRecord, ClientDeviceRecord, CodeRecord,
-    PENDING_MFA_BROWSERS,
+    LONG_LINKS, LongLinkRecord, PENDING_MFA_BROWSERS,
 };
 use crate::store::records::{
     ASSERTIONS, AssertionRecord, DEVICES, DeviceRecord, SESSIONS, SessionRecord, user_code_key,
 };
+use crate::store::user_records::{PendingRegistrationRecord, REGISTRATIONS};
 use crate::store::{Commit, StoreError, StoredEntry};
 use crate::trust::certificate_grants::{GRANTS, GrantRecord};
 
@@ -67,6 +68,20 @@ impl Aegis {
 
         for (stored, record) in self.readable_records::<CodeRecord>(CODES).await? {
             if now >= record.end_ms + CODE_RETENTION_MS {
+                queue_deletion(&stored);
+            }
+        }
+
+        for (stored, record) in self
+            .readable_records::<PendingRegistrationRecord>(REGISTRATIONS)
+            .await?
+        {
+            if now >= record.end_ms {
+                queue_deletion(&stored);
+            }
+        }
+        for (stored, record) in self.readable_records::<LongLinkRecord>(LONG_LINKS).await? {
+            if now >= record.end_ms {
                 queue_deletion(&stored);
             }
         }

@@ -64,6 +64,37 @@ pub(crate) fn find_by_email<'a>(snapshot: &'a Snapshot, email: &str) -> Option<(
     candidate_users(snapshot, IndexKey::Email(&index_key)).find(|(id, _)| has_verified_email(*id))
 }
 
+/// Finds the user who may sign in with this imported address, which is not verified. No other user may have
+/// the address, verified or not.
+pub(crate) fn find_by_imported_email<'a>(
+    snapshot: &'a Snapshot,
+    email: &str,
+) -> Option<(PrincipalId, &'a Principal)> {
+    let email = email.trim();
+    let has_email = |id: PrincipalId| {
+        let stored = snapshot.profile(id).and_then(|profile| profile.email.as_deref());
+        stored.is_some_and(|stored| stored.eq_ignore_ascii_case(email))
+    };
+    let index_key = FoldedName::new(email);
+    let mut holders =
+        candidate_users(snapshot, IndexKey::AnyEmail(index_key.as_str())).filter(|(id, _)| has_email(*id));
+    let (id, user) = holders.next()?;
+    let is_unique = holders.next().is_none();
+    let profile = snapshot.profile(id)?;
+    (is_unique && profile.sign_in_email == profile.email).then_some((id, user))
+}
+
+/// Finds the user whom a sign-in names. A username takes precedence over a verified address, and that over an
+/// imported one.
+pub(crate) fn find_by_login_name<'a>(
+    snapshot: &'a Snapshot,
+    name: &str,
+) -> Option<(PrincipalId, &'a Principal)> {
+    find_user(snapshot, name)
+        .or_else(|| find_by_email(snapshot, name))
+        .or_else(|| find_by_imported_email(snapshot, name))
+}
+
 /// Finds a service account by its project's name and its own name.
 pub(crate) fn find_account<'a>(
     snapshot: &'a Snapshot,

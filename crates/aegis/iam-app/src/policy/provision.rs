@@ -78,8 +78,8 @@ impl UserSpec {
         }
     }
 
-    /// Ensures that only one user has an address as verified. An unverified address cannot be used to sign in
-    /// or to receive reset links.
+    /// Ensures that only one user has an address as verified. An unverified address receives no reset links,
+    /// and an address that two users have signs in only the one who has it verified.
     ///
     /// An address is *confirmed* if a directory or an import has vouched for it. If another user already has
     /// that address as verified, this user's stays unverified, and `shared_email` remembers that it is
@@ -329,6 +329,10 @@ impl Commit {
         // Rewriting a newer build's profile would drop the fields that this build does not know.
         if old.is_some_and(|old| old.v > VERSION) {
             return Err(StoreError::Record(profile_key(id)).into());
+        }
+        // An import vouches for one unverified address. The mark does not return when that address does.
+        if profile.email_verified || profile.sign_in_email != profile.email {
+            profile.sign_in_email = None;
         }
         let is_empty = is_empty_profile(&profile);
         profile.v = VERSION;

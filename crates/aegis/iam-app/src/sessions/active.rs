@@ -20,14 +20,12 @@ use crate::store::openid_records::{BROWSERS, BrowserRecord, CHAINS, ChainRecord,
 use crate::store::records::{SESSIONS, SessionRecord, session_key};
 use crate::store::{Commit, StoreError};
 
-/// Returns a session's start time, or 0 if it is unknown. A session's ID is a version 7 UUID, which contains
-/// the creation time.
-fn session_start_ms(session_id: &str) -> u64 {
-    let Some(timestamp) = session_id.parse::<Uuid>().ok().and_then(|id| id.get_timestamp()) else {
-        return 0;
-    };
+/// Returns a session's start time, if it is known. A session's ID is a version 7 UUID, which contains the
+/// creation time.
+pub(super) fn session_start_ms(session_id: &str) -> Option<u64> {
+    let timestamp = session_id.parse::<Uuid>().ok()?.get_timestamp()?;
     let (seconds, nanos) = timestamp.to_unix();
-    seconds * 1000 + u64::from(nanos) / 1_000_000
+    Some(seconds * 1000 + u64::from(nanos) / 1_000_000)
 }
 
 /// Builds the view of the session that is stored under `key`, with `program` and `address` left empty.
@@ -35,7 +33,7 @@ fn session_view(key: &str, kind: SignInKind, end_ms: u64) -> SignInView {
     // The session's ID is the last segment of the key.
     let id = key.rsplit('/').next().unwrap_or_default().to_owned();
     SignInView {
-        began_ms: session_start_ms(&id),
+        began_ms: session_start_ms(&id).unwrap_or_default(),
         id,
         kind,
         program: String::new(),

@@ -1,11 +1,8 @@
 //! A verified browser session, and the CSRF tokens that are derived from its cookie.
 
-use std::time::Duration;
-
 use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use hearth_service::clock::now_ms;
 use hearth_types::{Name, PrincipalId};
 use iam_authn::Secret;
 use iam_authz::Subject;
@@ -14,7 +11,6 @@ use crate::audit_log::actor::AuditActor;
 use crate::caller::Caller;
 use crate::store::openid_records::{AuthenticationEvent, BrowserRecord};
 use crate::store::records::VERSION;
-use crate::time::duration_ms;
 
 /// A browser session whose cookie has been verified.
 #[derive(Clone, Debug)]
@@ -28,6 +24,8 @@ pub struct Browser {
     pub(crate) name: Name,
     pub(crate) username: String,
     pub(crate) cookie: Secret,
+    /// Whether the user chose "Remember me".
+    pub(crate) remembered: bool,
 }
 
 impl Browser {
@@ -93,8 +91,8 @@ impl Browser {
         format!("by {first} and {second}")
     }
 
-    /// Builds the record that stores this session for `lifetime` from now.
-    pub(crate) fn record(&self, lifetime: Duration, caller: &Caller) -> BrowserRecord {
+    /// Builds the record that stores this session until `end_ms`.
+    pub(crate) fn record(&self, end_ms: u64, caller: &Caller) -> BrowserRecord {
         BrowserRecord {
             v: VERSION,
             cookie: self.cookie.hash(),
@@ -102,7 +100,8 @@ impl Browser {
             epoch: self.epoch,
             proof: self.proof.clone(),
             address: caller.origin.address.to_string(),
-            end_ms: now_ms() + duration_ms(lifetime),
+            end_ms,
+            remembered: self.remembered,
         }
     }
 

@@ -3,6 +3,7 @@
 mod active;
 pub(crate) mod browser;
 pub(crate) mod exchange;
+mod expiry;
 pub(crate) mod refresh;
 pub(crate) mod revocation;
 pub(crate) mod tokens;

@@ -29,6 +29,7 @@ use iam_client::{
 };
 use uuid::Uuid;
 
+use super::active::session_start_ms;
 use super::browser::Browser;
 use super::refresh::{RefreshOutcome, TokenFamily};
 use super::revocation::RevocationAudit;
@@ -43,12 +44,7 @@ use crate::store::records::{
     AccountSecretRecord, SESSIONS, SessionRecord, VERSION, account_secrets_prefix, session_key,
 };
 use crate::store::{Commit, StoreError, StoredEntry};
-use crate::time::duration_ms;
 
-/// A session that is not used for this long ends.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Maximum lifetime of a session, even if it is in use.
-const MAX_SESSION_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Time after a sign-in during which a session can get tokens that create credentials.
 const CREDENTIALS_WINDOW_S: u64 = 15 * 60;
 /// The `client_id` claim of the tokens that [`Aegis::restricted_token`] issues.
@@ -332,6 +328,7 @@ impl Aegis {
         let handle = Uuid::now_v7().to_string();
         let secret = Secret::new(SecretKind::Refresh, &handle, &random_bytes()?);
         let now = now_ms();
+        let lifetimes = self.session_lifetimes();
         let record = SessionRecord {
             v: VERSION,
             principal: holder.principal,
@@ -340,8 +337,8 @@ impl Aegis {
             epoch: holder.epoch,
             mfa_at: holder.mfa_at,
             auth_at: holder.auth_at,
-            idle_end_ms: now + duration_ms(IDLE_TIMEOUT),
-            end_ms: now + duration_ms(MAX_SESSION_LIFETIME),
+            idle_end_ms: now + lifetimes.cli_idle_s * 1000,
+            end_ms: now + lifetimes.cli_s * 1000,
             rotation: None,
         };
         let key = session_key(&handle);
@@ -425,7 +422,12 @@ impl Aegis {
         let mut retry = Retry::with_limit(MAX_COMMIT_ATTEMPTS);
         while retry.attempt().await.is_ok() {
             let stored = self.store().get(&key).await?.ok_or(SessionError::Ended)?;
-            let record: SessionRecord = stored.read()?;
+            let mut record: SessionRecord = stored.read()?;
+            // The lifetime may have been shortened since the sign-in.
+            let lifetimes = self.session_lifetimes();
+            if let Some(start_ms) = session_start_ms(presented.handle()) {
+                record.end_ms = record.end_ms.min(start_ms + lifetimes.cli_s * 1000);
+            }
             let now = now_ms();
             if now >= record.idle_end_ms || now >= record.end_ms {
                 return Err(SessionError::Ended);
@@ -473,7 +475,7 @@ impl Aegis {
             let renewed = SessionRecord {
                 current: next.hash(),
                 rotation,
-                idle_end_ms: now + duration_ms(IDLE_TIMEOUT),
+                idle_end_ms: now + lifetimes.cli_idle_s * 1000,
                 ..record
             };
             let commit = Commit::default()

@@ -120,8 +120,9 @@ impl Aegis {
         let commit = Commit::default().put(SMTP_KEY, &record);
         let detail = format!("{}:{}", record.host, record.port);
         let changed = self
-            .change_settings(context, commit, "smtp.set", &detail, &|settings| {
-                settings.sends_email = true
+            .change_settings(context, commit, "smtp.set", &detail, &|_snapshot, settings| {
+                settings.sends_email = true;
+                Ok(())
             })
             .await?;
         Ok(WithRevision {
@@ -133,8 +134,9 @@ impl Aegis {
     /// Deletes the SMTP settings.
     pub async fn delete_smtp(&self, context: &OpContext) -> Result<WithRevision<()>, ApiError> {
         let commit = Commit::default().delete(SMTP_KEY);
-        self.change_settings(context, commit, "smtp.delete", "", &|settings| {
-            settings.sends_email = false
+        self.change_settings(context, commit, "smtp.delete", "", &|_snapshot, settings| {
+            settings.sends_email = false;
+            Ok(())
         })
         .await
     }

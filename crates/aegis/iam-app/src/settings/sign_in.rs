@@ -1,14 +1,16 @@
-//! The cluster's sign-in settings: the organisation's name and logo, and whether all users need a second
-//! factor.
+//! The cluster's sign-in settings: the organisation's name and logo, whether all users need a second factor,
+//! session lifetimes, default groups and self-registration.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use feature_tables::tables::aegis::SIGN_IN_SETTINGS;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_authn::SecretHash;
-use iam_client::OpContext;
 use iam_client::records::{SIGN_IN_SETTINGS_KEY, SignInSettingsRecord, VERSION};
 use iam_client::wire::settings::{SignInSettings, SignInSettingsUpdate};
+use iam_client::{OpContext, Snapshot};
 
+use super::lifetimes::{SessionLifetimes, apply_lifetimes, check_lifetimes};
 use crate::aegis::Aegis;
 use crate::errors::invalid;
 use crate::mutate::{Plan, WithRevision};
@@ -16,6 +18,7 @@ use crate::policy::checks::require_administrator;
 use crate::policy::provision::clean_text;
 use crate::store::user_records::{LOGO_KEY, LogoRecord};
 use crate::store::{Commit, StoreError};
+use crate::users::default_groups::{default_groups, resolve_default_groups};
 
 /// Maximum size of the logo.
 pub const MAX_LOGO_BYTES: usize = 128 << 10;
@@ -27,6 +30,41 @@ pub struct Branding {
     pub name: String,
     /// The hash of the logo, if there is one.
     pub logo_hash: Option<String>,
+}
+
+/// A callback that edits the settings. It is called again after a concurrent change.
+type SettingsEdit<'a> = &'a (dyn Fn(&Snapshot, &mut SignInSettingsRecord) -> Result<(), ApiError> + Sync);
+
+/// Applies the settings for sessions and new users. The previous release would drop them, so they can change
+/// only once the upgrade is finalized.
+fn apply_account_settings(
+    context: &OpContext,
+    snapshot: &Snapshot,
+    update: &SignInSettingsUpdate,
+    settings: &mut SignInSettingsRecord,
+) -> Result<(), ApiError> {
+    let old = settings.clone();
+    check_lifetimes(update)?;
+    apply_lifetimes(update, settings);
+    settings.remember_me = update.remember_me.unwrap_or(settings.remember_me);
+    if let Some(names) = &update.default_groups {
+        settings.default_groups = resolve_default_groups(context, snapshot, names)?;
+    }
+    settings.self_registration = update.self_registration.unwrap_or(settings.self_registration);
+
+    let enables_registration = settings.self_registration && !old.self_registration;
+    if enables_registration && !settings.sends_email {
+        let message = "self-registration needs an SMTP server to verify addresses";
+        return Err(
+            ApiError::new(ErrorKind::FailedPrecondition, message).hint("set one with `hearth iam smtp set`")
+        );
+    }
+    if *settings != old {
+        SIGN_IN_SETTINGS
+            .require(snapshot.feature_level())
+            .map_err(|error| ApiError::new(ErrorKind::FailedPrecondition, error.to_string()))?;
+    }
+    Ok(())
 }
 
 fn image_type(image: &[u8]) -> Option<&'static str> {
@@ -65,11 +103,22 @@ impl Aegis {
     /// Gets the sign-in settings.
     #[must_use]
     pub fn sign_in_settings(&self) -> SignInSettings {
-        let record = self.authorizer().snapshot().sign_in_settings().clone();
+        let snapshot = self.authorizer().snapshot();
+        let record = snapshot.sign_in_settings().clone();
+        let lifetimes = SessionLifetimes::of(&record);
+        let group_names = default_groups(&snapshot).filter_map(|id| snapshot.name_of(id));
         let mut view = SignInSettings::default();
         view.organisation_name = record.organisation_name;
         view.has_logo = record.logo_hash.is_some();
         view.require_mfa = record.require_mfa;
+        view.session_lifetime_s = lifetimes.browser_s;
+        view.session_idle_timeout_s = lifetimes.browser_idle_s;
+        view.remember_me = lifetimes.offers_remember_me;
+        view.remember_me_lifetime_s = lifetimes.remembered_s;
+        view.cli_session_lifetime_s = lifetimes.cli_s;
+        view.cli_session_idle_timeout_s = lifetimes.cli_idle_s;
+        view.default_groups = group_names.map(str::to_owned).collect();
+        view.self_registration = record.self_registration;
         view
     }
 
@@ -81,7 +130,7 @@ impl Aegis {
         commit: Commit,
         action: &'static str,
         detail: &str,
-        edit: &(dyn Fn(&mut SignInSettingsRecord) + Sync),
+        edit: SettingsEdit<'_>,
     ) -> Result<WithRevision<()>, ApiError> {
         self.mutate(context, |snapshot| {
             require_administrator(context, snapshot)?;
@@ -93,7 +142,7 @@ impl Aegis {
             }
             let mut new = old.clone();
             new.v = VERSION;
-            edit(&mut new);
+            edit(snapshot, &mut new)?;
             Ok(Plan {
                 value: (),
                 commit: commit
@@ -114,12 +163,13 @@ impl Aegis {
         update: &SignInSettingsUpdate,
     ) -> Result<WithRevision<SignInSettings>, ApiError> {
         let name = clean_text("organisation's name", update.organisation_name.as_deref())?;
-        let edit = |settings: &mut SignInSettingsRecord| {
+        let edit = |snapshot: &Snapshot, settings: &mut SignInSettingsRecord| {
             // An empty name in the update is cleaned to `None`, which removes the stored name.
             if update.organisation_name.is_some() {
                 settings.organisation_name.clone_from(&name);
             }
             settings.require_mfa = update.require_mfa.unwrap_or(settings.require_mfa);
+            apply_account_settings(context, snapshot, update, settings)
         };
         let changed = self
             .change_settings(context, Commit::default(), "settings.update", "", &edit)
@@ -155,9 +205,16 @@ impl Aegis {
             .map(|record| SecretHash::of(&record.image).as_str().to_owned());
         // This stores the record, or deletes it if there is none. No old value is passed for the audit log.
         let commit = Commit::default().replace(LOGO_KEY.to_owned(), None, record.as_ref());
-        self.change_settings(context, commit, "settings.update", "logo", &|settings| {
-            settings.logo_hash.clone_from(&hash)
-        })
+        self.change_settings(
+            context,
+            commit,
+            "settings.update",
+            "logo",
+            &|_snapshot, settings| {
+                settings.logo_hash.clone_from(&hash);
+                Ok(())
+            },
+        )
         .await
     }
 

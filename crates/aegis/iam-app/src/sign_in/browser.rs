@@ -24,15 +24,14 @@ use crate::sessions::revocation::RevocationAudit;
 use crate::store::openid_records::{
     AuthenticationEvent, BrowserRecord, browser_key, pending_mfa_browser_key,
 };
-use crate::store::{Commit, StoreError};
+use crate::store::{Commit, StoreError, StoredEntry};
+use crate::time::duration_ms;
 
 // Authentication methods, as values of the `amr` claim (RFC 8176).
-const AMR_PASSWORD: &str = "pwd";
+pub(crate) const AMR_PASSWORD: &str = "pwd";
 const AMR_ONE_TIME_CODE: &str = "otp";
 const AMR_PASSKEY: &str = "pop";
 const AMR_MULTI_FACTOR: &str = "mfa";
-
-pub(crate) const SESSION_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 
 /// How long the user has to present the second factor after the first.
 const PENDING_SESSION_LIFETIME: Duration = Duration::from_secs(5 * 60);
@@ -63,23 +62,39 @@ struct PreparedSession {
 pub(crate) struct AuthenticatedUser<'a> {
     pub(crate) principal: PrincipalId,
     pub(crate) account: &'a Principal,
+    /// Whether the user chose "Remember me".
+    pub(crate) remember: bool,
+}
+
+/// What a user entered on the sign-in page.
+#[derive(Clone, Copy)]
+pub struct PasswordSignIn<'a> {
+    pub username: &'a str,
+    pub password: &'a str,
+    /// Whether the user chose "Remember me". It is ignored unless the cluster offers that.
+    pub remember: bool,
+}
+
+fn pending_session_end_ms() -> u64 {
+    now_ms() + duration_ms(PENDING_SESSION_LIFETIME)
 }
 
 impl Aegis {
-    /// Returns the session for a cookie. A single-factor session is rejected if the user is now required to
-    /// use MFA.
+    /// Returns the session for a cookie, and renews its idle timeout. A single-factor session is rejected if
+    /// the user is now required to use MFA.
     ///
     /// # Errors
     /// If the store is unavailable, or the policy snapshot is too stale to decide.
     pub async fn browser(&self, cookie: &str) -> Result<Option<Browser>, ApiError> {
-        let Some(browser) = self.load_session(cookie, browser_key).await? else {
+        let Some((browser, stored)) = self.load_session(cookie, browser_key).await? else {
             return Ok(None);
         };
         let lacks_required_mfa = !browser.proof.is_mfa() && self.requires_mfa(browser.principal);
         if lacks_required_mfa {
             return Ok(None);
         }
-        Ok(Some(browser))
+        let renewed = self.renew_browser_session(&stored, stored.read()?).await;
+        Ok(renewed.map(|_| browser))
     }
 
     /// Returns the pending session for a cookie, whose user still has to present a second factor.
@@ -87,19 +102,17 @@ impl Aegis {
     /// # Errors
     /// Same as [`Self::browser`].
     pub async fn pending_browser(&self, cookie: &str) -> Result<Option<Browser>, ApiError> {
-        self.load_session(cookie, pending_mfa_browser_key).await
+        let loaded = self.load_session(cookie, pending_mfa_browser_key).await?;
+        Ok(loaded.map(|(browser, _)| browser))
     }
 
-    /// Returns the browser session with this ID, unless it has ended or expired.
+    /// Returns the browser session with this ID, unless it has ended or expired. This renews its idle timeout,
+    /// so that a session lasts while an application that was opened from it is in use.
     pub(crate) async fn browser_session(&self, handle: &str) -> Result<Option<BrowserRecord>, StoreError> {
         let Some(stored) = self.store().get(&browser_key(handle)).await? else {
             return Ok(None);
         };
-        let record: BrowserRecord = stored.read()?;
-        if now_ms() >= record.end_ms {
-            return Ok(None);
-        }
-        Ok(Some(record))
+        Ok(self.renew_browser_session(&stored, stored.read()?).await)
     }
 
     /// Prepares the session of a user who has just authenticated. `previous_session` is the one that the
@@ -111,7 +124,11 @@ impl Aegis {
         previous_session: Option<&Browser>,
         mut commit: Commit,
     ) -> Result<PreparedSession, ApiError> {
-        let AuthenticatedUser { principal, account } = user;
+        let AuthenticatedUser {
+            principal,
+            account,
+            mut remember,
+        } = user;
         let mut handle = Uuid::now_v7().to_string();
         let mut continued = None;
         if let Some(previous_session) = previous_session
@@ -124,6 +141,8 @@ impl Aegis {
                 // The guard keeps a concurrent sign-out from being undone.
                 commit = commit.guard(stored.key, stored.mod_revision);
                 handle = previous_session.handle.clone();
+                // A user who is asked to authenticate again stays remembered.
+                remember |= record.remembered;
                 continued = Some(record);
             } else {
                 self.end_browser_session(
@@ -147,6 +166,7 @@ impl Aegis {
             },
             name: account.name.clone(),
             username: self.username(principal),
+            remembered: remember && self.offers_remember_me(),
         };
         Ok(PreparedSession {
             browser,
@@ -168,10 +188,10 @@ impl Aegis {
         let PreparedSession { browser, commit, .. } = self
             .prepare_session(user, methods, previous_session, commit)
             .await?;
-        let commit = commit.put(
-            browser_key(&browser.handle),
-            &browser.record(SESSION_LIFETIME, caller),
-        );
+        let end_ms = self
+            .session_lifetimes()
+            .browser_end_ms(browser.auth_at(), browser.remembered, now_ms());
+        let commit = commit.put(browser_key(&browser.handle), &browser.record(end_ms, caller));
         let target = format!("browser/{}", browser.handle);
         self.commit(commit.audit(
             &browser.audit_actor(caller),
@@ -183,13 +203,13 @@ impl Aegis {
         Ok(browser)
     }
 
-    /// Returns the live session that the cookie identifies. `key_for_handle` selects full or pending
-    /// sessions.
+    /// Returns the live session that the cookie identifies, with its entry in the store. `key_for_handle`
+    /// selects full or pending sessions.
     async fn load_session(
         &self,
         cookie: &str,
         key_for_handle: fn(&str) -> String,
-    ) -> Result<Option<Browser>, ApiError> {
+    ) -> Result<Option<(Browser, StoredEntry)>, ApiError> {
         let Ok(cookie) = Secret::parse(SecretKind::Browser, cookie) else {
             return Ok(None);
         };
@@ -200,8 +220,10 @@ impl Aegis {
         if !record.cookie.matches(&cookie.hash()) || now_ms() >= record.end_ms {
             return Ok(None);
         }
-        let account = self.active_principal(record.principal, record.epoch)?;
-        Ok(account.map(|account| Browser {
+        let Some(account) = self.active_principal(record.principal, record.epoch)? else {
+            return Ok(None);
+        };
+        let browser = Browser {
             handle: cookie.handle().to_owned(),
             principal: record.principal,
             epoch: record.epoch,
@@ -209,7 +231,9 @@ impl Aegis {
             username: self.username(record.principal),
             name: account.name,
             cookie,
-        }))
+            remembered: record.remembered,
+        };
+        Ok(Some((browser, stored)))
     }
 
     /// Signs a browser in with a password. The cookie is always replaced, which prevents session fixation.
@@ -219,35 +243,31 @@ impl Aegis {
     /// 401 for wrong credentials, or 429 after too many failures from the same address.
     pub async fn sign_in_browser(
         &self,
-        username: &str,
-        password: &str,
+        form: PasswordSignIn<'_>,
         previous_session: Option<&Browser>,
         caller: &Caller,
     ) -> Result<BrowserSignIn, ApiError> {
-        let (principal, account) = self.verify_password(username, password, caller).await?;
-        self.after_first_factor(
+        let (principal, account) = self.verify_password(form.username, form.password, caller).await?;
+        let user = AuthenticatedUser {
             principal,
-            &account,
-            AMR_PASSWORD,
-            "by password",
-            previous_session,
-            caller,
-        )
-        .await
+            account: &account,
+            remember: form.remember,
+        };
+        self.after_first_factor(user, AMR_PASSWORD, "by password", previous_session, caller)
+            .await
     }
 
     /// Continues a sign-in after the first factor: starts a session, or a pending session if a second factor
     /// is needed. `method` is the factor's `amr` value.
     pub(crate) async fn after_first_factor(
         &self,
-        principal: PrincipalId,
-        account: &Principal,
+        user: AuthenticatedUser<'_>,
         method: &str,
         audit_detail: &str,
         previous_session: Option<&Browser>,
         caller: &Caller,
     ) -> Result<BrowserSignIn, ApiError> {
-        let user = AuthenticatedUser { principal, account };
+        let principal = user.principal;
         let methods = [method];
         let needs_second_factor = self.requires_mfa(principal) || self.has_factor(principal).await?;
         if !needs_second_factor {
@@ -279,7 +299,7 @@ impl Aegis {
         }
         let commit = commit.put(
             pending_mfa_browser_key(&pending.handle),
-            &pending.record(PENDING_SESSION_LIFETIME, caller),
+            &pending.record(pending_session_end_ms(), caller),
         );
         self.store().commit(commit).await?;
         Ok(BrowserSignIn::NeedsSecondFactor(pending))
@@ -288,7 +308,7 @@ impl Aegis {
     /// Lets a user who is signed in with one factor present a second one. This stores a pending session
     /// beside the full one, under the same cookie.
     pub async fn step_up(&self, browser: &Browser, caller: &Caller) -> Result<(), ApiError> {
-        let record = browser.record(PENDING_SESSION_LIFETIME, caller);
+        let record = browser.record(pending_session_end_ms(), caller);
         self.store()
             .commit(Commit::default().put(pending_mfa_browser_key(&browser.handle), &record))
             .await?;
@@ -311,6 +331,7 @@ impl Aegis {
         let user = AuthenticatedUser {
             principal: pending.principal,
             account: &account,
+            remember: pending.remembered,
         };
         // A full session with the same handle, if there is one, continues as the previous session.
         let previous_session = Some(pending);
@@ -328,15 +349,12 @@ impl Aegis {
         code: &str,
         caller: &Caller,
     ) -> Result<Browser, ApiError> {
-        let pending = self
-            .load_session(cookie, pending_mfa_browser_key)
-            .await?
-            .ok_or_else(|| {
-                ApiError::new(
-                    ErrorKind::FailedPrecondition,
-                    "the sign-in has expired; sign in again",
-                )
-            })?;
+        let pending = self.pending_browser(cookie).await?.ok_or_else(|| {
+            ApiError::new(
+                ErrorKind::FailedPrecondition,
+                "the sign-in has expired; sign in again",
+            )
+        })?;
         self.check_factor(pending.principal, code, caller).await?;
         self.complete_sign_in(&pending, AMR_ONE_TIME_CODE, Commit::default(), caller)
             .await
@@ -351,11 +369,12 @@ impl Aegis {
         &self,
         assertion: &PasskeyAssertion<'_>,
         pending_cookie: Option<&str>,
+        mut remember: bool,
         previous_session: Option<&Browser>,
         caller: &Caller,
     ) -> Result<Browser, ApiError> {
         let pending = match pending_cookie {
-            Some(cookie) => self.load_session(cookie, pending_mfa_browser_key).await?,
+            Some(cookie) => self.pending_browser(cookie).await?,
             None => None,
         };
         let (principal, mut commit) = self.check_passkey(assertion, caller).await?;
@@ -371,11 +390,20 @@ impl Aegis {
             if pending.principal == principal {
                 methods.insert(0, pending.first_method());
                 audit_detail = pending.describe_two_factors("passkey");
+                remember |= pending.remembered;
             }
+        }
+        // A user who signs in again has a pending session beside the full one, under the same cookie.
+        if let Some(previous_session) = previous_session
+            && previous_session.principal == principal
+            && let Some(repeated) = self.pending_browser(&previous_session.cookie()).await?
+        {
+            remember |= repeated.remembered;
         }
         let user = AuthenticatedUser {
             principal,
             account: &account,
+            remember,
         };
         let browser = self
             .start_session(user, &methods, &audit_detail, previous_session, commit, caller)

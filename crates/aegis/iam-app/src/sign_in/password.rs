@@ -17,7 +17,7 @@ use crate::caller::Caller;
 use crate::crypto::random_bytes;
 use crate::ldap::Ldap;
 use crate::limiter::refuse_when_limited;
-use crate::policy::paths::{find_by_email, find_user};
+use crate::policy::paths::find_by_login_name;
 use crate::sessions::tokens::TokenHolder;
 use crate::store::records::{PasswordRecord, password_key};
 use crate::store::{ABSENT_REVISION, Commit};
@@ -36,7 +36,7 @@ struct LocalCheck {
 }
 
 impl Aegis {
-    /// Verifies a password for a username or verified email address, locally or at the user's directory, and
+    /// Verifies a password for a username or email address, locally or at the user's directory, and
     /// returns the user. An unknown name takes as long as a wrong password.
     pub(crate) async fn verify_password(
         &self,
@@ -52,7 +52,7 @@ impl Aegis {
         let count_failure = || failures.record_failure(address, folded_name.as_str(), Instant::now());
 
         let snapshot = self.inner.authorizer.snapshot();
-        let user = find_user(&snapshot, username).or_else(|| find_by_email(&snapshot, username));
+        let user = find_by_login_name(&snapshot, username);
         let user_id = user.map(|(id, _)| id);
 
         // An unknown name causes the same reads, with an ID that no user has, and the same hashing. The

@@ -27,6 +27,8 @@ pub const CLIENTS: &str = "/aegis/v1/secret/clients/";
 pub const BROWSERS: &str = "/aegis/v1/secret/browsers/";
 /// Browser sessions whose user has yet to present a second factor.
 pub const PENDING_MFA_BROWSERS: &str = "/aegis/v1/secret/half-browsers/";
+/// The [`LongLinkRecord`]s of sign-ins in progress, by slot number.
+pub const LONG_LINKS: &str = "/aegis/v1/secret/long-links/";
 /// Authorization codes.
 pub const CODES: &str = "/aegis/v1/secret/codes/";
 /// Refresh-token chains of OAuth clients.
@@ -226,7 +228,21 @@ pub struct BrowserRecord {
     pub proof: AuthenticationEvent,
     /// The IP address that the user signed in from.
     pub address: String,
-    /// When the session expires, in Unix milliseconds.
+    /// When the session expires, in Unix milliseconds. Under an idle timeout, using the session moves it.
+    pub end_ms: u64,
+    /// Whether the user chose "Remember me".
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub remembered: bool,
+}
+
+/// A link to an application behind forward auth that is too long to travel through the sign-in.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct LongLinkRecord {
+    /// The format version.
+    pub v: u32,
+    /// The path and query.
+    pub path: String,
+    /// When the record expires, in Unix milliseconds.
     pub end_ms: u64,
 }
 

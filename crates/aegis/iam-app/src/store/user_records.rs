@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 
 /// Invitation, password reset and email verification links, by user and purpose.
 pub const USER_LINKS: &str = "/aegis/v1/secret/user-links/";
+/// Self-registrations whose address is not verified yet, by a digest of the mailbox.
+pub const REGISTRATIONS: &str = "/aegis/v1/secret/registrations/";
 /// Users' SSH public keys.
 pub const SSH_KEYS: &str = "/aegis/v1/secret/ssh-keys/";
 /// The SMTP server.
@@ -60,6 +62,9 @@ pub struct ImportRecord {
     pub attributes: Option<u64>,
     pub password: Option<u64>,
     pub factor: Option<u64>,
+    /// Whether the realm lets the user sign in with an address that is not verified.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub email_sign_in: bool,
 }
 
 /// The key of a user's SSH keys.
@@ -87,6 +92,24 @@ pub struct UserLinkRecord {
     /// The administrator who created the link.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub creator: Option<iam_client::Creator>,
+}
+
+/// A request for an account. No user exists until the link that was sent to `email` is used.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PendingRegistrationRecord {
+    /// The format version.
+    pub v: u32,
+    /// The hash of the link's token.
+    pub token: SecretHash,
+    pub email: String,
+    /// The path of the page at which the sign-in continues.
+    pub return_to: String,
+    /// The number of messages to the mailbox since it last had no pending registration.
+    pub messages: u32,
+    /// When the last message was sent, in Unix milliseconds.
+    pub sent_ms: u64,
+    /// When the link expires, in Unix milliseconds.
+    pub end_ms: u64,
 }
 
 /// A user's SSH keys.

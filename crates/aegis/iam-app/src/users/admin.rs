@@ -15,6 +15,7 @@ use iam_client::wire::people::{User, UserCreate, UserUpdate};
 use iam_client::{OpContext, Snapshot};
 use uuid::Uuid;
 
+use super::default_groups::authorize_default_groups;
 use crate::aegis::Aegis;
 use crate::errors::no_such;
 use crate::mutate::{Plan, WithRevision};
@@ -283,7 +284,7 @@ impl Aegis {
         .await
     }
 
-    /// Creates a user.
+    /// Creates a user, who joins the default groups.
     ///
     /// # Errors
     /// 400 for an invalid name or a weak password, 401 for an ordinary access token, 409 if the name is in
@@ -300,19 +301,21 @@ impl Aegis {
             Some(password) => Some(self.hash_new_password(password, &new.name).await?),
             None => None,
         };
-        let edit: Edit<'_, UserSpec> = &|_snapshot, _id, spec| {
-            spec.name.clone_from(&new.name);
-            spec.profile.display_name.clone_from(&new.display_name);
-            spec.profile.given_name.clone_from(&new.given_name);
-            spec.profile.family_name.clone_from(&new.family_name);
-            spec.profile.require_mfa = new.require_mfa.unwrap_or(false);
-            spec.set_email(new.email.clone());
-            Ok(())
-        };
-        let result = self
-            .write_user(context, Target::with_new_id(), hash.as_deref(), edit)
-            .await?;
-        written_user_view(result)
+        let id = PrincipalId::from_uuid(Uuid::now_v7());
+        let mut spec = UserSpec::default();
+        spec.name.clone_from(&new.name);
+        spec.profile.display_name.clone_from(&new.display_name);
+        spec.profile.given_name.clone_from(&new.given_name);
+        spec.profile.family_name.clone_from(&new.family_name);
+        spec.profile.require_mfa = new.require_mfa.unwrap_or(false);
+        spec.set_email(new.email.clone());
+        let creation = self.mutate(context, |snapshot| {
+            let mut plan = plan_user(context, snapshot, id, spec.clone(), hash.as_deref())?;
+            authorize_default_groups(context, snapshot)?;
+            plan.commit = plan.commit.join_default_groups(snapshot, id)?;
+            Ok(plan.with_snapshot(snapshot, id))
+        });
+        written_user_view(creation.await?)
     }
 
     /// Updates a user. Disabling, enabling and a new password revoke all of its tokens.

@@ -216,7 +216,7 @@ impl Aegis {
     ///
     /// In a cluster without a public DNS name, `issuer` is a port of its own, which a firewall or tunnel may
     /// block. Links then point to the web console instead.
-    fn link_origin<'a>(&'a self, issuer: &'a str) -> &'a str {
+    pub(crate) fn link_origin<'a>(&'a self, issuer: &'a str) -> &'a str {
         match &self.settings().console_url {
             Some(console) if self.public_name().is_none() => console,
             _ => issuer,

@@ -2,6 +2,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod attributes;
+pub(crate) mod default_groups;
 pub(crate) mod groups;
 mod links;
 pub(crate) mod password_policy;

@@ -14,6 +14,30 @@ pub struct SignInSettings {
     pub has_logo: bool,
     /// Whether every user needs a second factor.
     pub require_mfa: bool,
+    /// Seconds after the sign-in at which a browser session ends.
+    #[serde(default)]
+    pub session_lifetime_s: u64,
+    /// Seconds without use after which a browser session ends; 0 for no limit.
+    #[serde(default)]
+    pub session_idle_timeout_s: u64,
+    /// Whether the sign-in page offers "Remember me".
+    #[serde(default)]
+    pub remember_me: bool,
+    /// Seconds after the sign-in at which a remembered session ends. It has no idle timeout.
+    #[serde(default)]
+    pub remember_me_lifetime_s: u64,
+    /// Seconds after the sign-in at which a CLI session ends.
+    #[serde(default)]
+    pub cli_session_lifetime_s: u64,
+    /// Seconds without use after which a CLI session ends.
+    #[serde(default)]
+    pub cli_session_idle_timeout_s: u64,
+    /// The groups that new users join.
+    #[serde(default)]
+    pub default_groups: Vec<String>,
+    /// Whether anybody with an email address may create an account, while an SMTP server is set.
+    #[serde(default)]
+    pub self_registration: bool,
 }
 
 /// An update of the sign-in settings. Omitted fields keep their values.
@@ -28,6 +52,36 @@ pub struct SignInSettingsUpdate {
     /// Whether every user needs a second factor.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub require_mfa: Option<bool>,
+    /// Seconds after the sign-in at which a browser session ends. Initially 12 hours.
+    #[schema(minimum = 300, maximum = 31536000)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session_lifetime_s: Option<u64>,
+    /// Seconds without use after which a browser session ends: at least 300, or 0 for no limit. Initially 0.
+    #[schema(maximum = 31536000)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session_idle_timeout_s: Option<u64>,
+    /// Whether the sign-in page offers "Remember me".
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remember_me: Option<bool>,
+    /// Seconds after the sign-in at which a remembered session ends. Initially 30 days.
+    #[schema(minimum = 300, maximum = 31536000)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub remember_me_lifetime_s: Option<u64>,
+    /// Seconds after the sign-in at which a CLI session ends. Initially 30 days.
+    #[schema(minimum = 900, maximum = 31536000)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cli_session_lifetime_s: Option<u64>,
+    /// Seconds without use after which a CLI session ends. Initially 7 days.
+    #[schema(minimum = 900, maximum = 31536000)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cli_session_idle_timeout_s: Option<u64>,
+    /// The groups that new users join, except those of imports, LDAP and SCIM. Replaces the list.
+    #[schema(max_items = 16)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub default_groups: Option<Vec<String>>,
+    /// Whether anybody with an email address may create an account. Requires an SMTP server.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub self_registration: Option<bool>,
 }
 
 /// How the connection to an SMTP server is encrypted.

@@ -68,7 +68,8 @@ async fn list_users(
 
 /// Create user
 ///
-/// Requires a token for the audience `hearth-credentials`.
+/// Requires a token for the audience `hearth-credentials`. The user joins the default groups, so the caller must
+/// be allowed to add members to them.
 #[utoipa::path(post, path = "/v1/users", tag = "users",
     request_body = UserCreate,
     responses(

@@ -10,6 +10,8 @@ use test_env::wait;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 
+use super::links::Mailbox;
+use super::registration::{create_account, open_registration, registration_link};
 use super::{Api, NEW_PASSWORD, localhost_certificate, sign_in};
 use crate::common::{PASSWORD, Server, bootstrapped};
 
@@ -513,4 +515,43 @@ async fn a_large_group_follows_the_directory() {
     let group = api.get("/v1/groups/all").await;
     assert_eq!(group["members"].as_array().unwrap().len(), count - 1);
     assert_eq!(api.get("/v1/users/u1050").await["groups"], json!([]));
+}
+
+#[tokio::test]
+async fn a_registration_cannot_take_what_the_directory_owns() {
+    let (server, root) = bootstrapped().await;
+    let api = Api::new(&server, &root);
+    let Some(mut slapd) = Slapd::start(&server).await else {
+        return;
+    };
+    let Some(mut mailbox) = Mailbox::start(api).await else {
+        return;
+    };
+    open_registration(api).await;
+    api.expect(200, "PUT /v1/directories/corp", slapd.settings(&server))
+        .await;
+
+    // Nothing is synchronized yet, so only the directory knows `ada`.
+    let link = registration_link(&server, &mut mailbox, "ada@example.org").await;
+    assert_eq!(create_account(&server, &link, "lovelace").await.status, 412);
+    let link = registration_link(&server, &mut mailbox, "eve@example.net").await;
+    assert_eq!(create_account(&server, &link, "Ada").await.status, 409);
+    assert_eq!(create_account(&server, &link, "eve").await.status, 303);
+
+    // Nor do the directory's users and groups take part in default groups.
+    api.expect(200, "PUT /v1/groups/everyone", json!({"members": []}))
+        .await;
+    api.change_settings(json!({"default_groups": ["everyone"]})).await;
+    sync(api).await;
+    assert_eq!(api.get("/v1/groups/everyone").await["members"], json!([]));
+    api.expect(
+        412,
+        "PATCH /v1/sign-in-settings",
+        json!({"default_groups": ["staff"]}),
+    )
+    .await;
+
+    slapd.process.kill().await.unwrap();
+    let link = registration_link(&server, &mut mailbox, "kim@example.net").await;
+    assert_eq!(create_account(&server, &link, "kim").await.status, 503);
 }

@@ -15,7 +15,7 @@ const PYTHON: &str = "/usr/bin/python3";
 const SMTP_PASSWORD: &str = "canary-smtp";
 
 /// An SMTP server that prints each message that it receives as one line of JSON.
-struct Mailbox {
+pub(super) struct Mailbox {
     _server: Child,
     messages: Lines<BufReader<ChildStdout>>,
     /// The SMTP settings that Aegis was given.
@@ -25,7 +25,7 @@ struct Mailbox {
 impl Mailbox {
     /// Starts an SMTP server and configures Aegis to send through it. Returns `None` if aiosmtpd is not
     /// installed, in which case the test is skipped.
-    async fn start(api: Api<'_>) -> Option<Self> {
+    pub(super) async fn start(api: Api<'_>) -> Option<Self> {
         if !std::path::Path::new("/usr/lib/python3/dist-packages/aiosmtpd").exists() {
             test_env::skip("aiosmtpd is not installed (apt install python3-aiosmtpd)");
             return None;
@@ -75,13 +75,13 @@ impl Mailbox {
         Some(mailbox)
     }
 
-    async fn next(&mut self) -> Value {
+    pub(super) async fn next(&mut self) -> Value {
         let line = tokio::time::timeout(Duration::from_secs(120), self.messages.next_line()).await;
         serde_json::from_str(&line.unwrap().unwrap().unwrap()).unwrap()
     }
 
     /// Returns the link in the next message, which must be addressed to `address`.
-    async fn link_for(&mut self, address: &str) -> String {
+    pub(super) async fn link_for(&mut self, address: &str) -> String {
         let message = self.next().await;
         assert_eq!(message["to"], json!([address]), "{message}");
         let mut words = message["body"].as_str().unwrap().split_whitespace();
@@ -122,7 +122,7 @@ async fn new_link(api: Api<'_>, user: &str, request: Value) -> String {
 }
 
 /// Submits the "forgot password" form for `name` and processes the queued request.
-async fn request_password_reset(server: &Server, name: &str) -> TestResponse {
+pub(super) async fn request_password_reset(server: &Server, name: &str) -> TestResponse {
     let response = Browser::default()
         .submit(server, "/account/forgot", &[("username", name)])
         .await;

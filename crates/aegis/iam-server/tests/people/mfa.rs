@@ -13,7 +13,7 @@ const TOTP_PERIOD_S: u64 = 30;
 const WRONG_CODE: &str = "12345";
 
 /// Returns the current TOTP code for the only factor in the store.
-async fn current_totp_code(server: &Server) -> String {
+pub(super) async fn current_totp_code(server: &Server) -> String {
     let stored = memory_store(server)
         .list("/aegis/v1/secret/factors/")
         .await
@@ -25,7 +25,12 @@ async fn current_totp_code(server: &Server) -> String {
 }
 
 /// Submits `code` on the enrolment page `page`, whose form carries the new TOTP key in the field `key`.
-async fn enrol(server: &Server, browser: &mut Browser, page: &TestResponse, code: &str) -> TestResponse {
+pub(super) async fn enrol(
+    server: &Server,
+    browser: &mut Browser,
+    page: &TestResponse,
+    code: &str,
+) -> TestResponse {
     let token = field(&page.text, "token").unwrap();
     let key = field(&page.text, "key").unwrap();
     let fields = [
@@ -37,7 +42,7 @@ async fn enrol(server: &Server, browser: &mut Browser, page: &TestResponse, code
     browser.submit(server, "/second-factor/enrol", &fields).await
 }
 
-async fn is_signed_in(server: &Server, browser: &Browser) -> bool {
+pub(super) async fn is_signed_in(server: &Server, browser: &Browser) -> bool {
     browser
         .clone()
         .get(server, "/account")

@@ -2,11 +2,15 @@
 //! and SCIM.
 
 mod account;
+mod default_groups;
 mod import;
+mod imported_email;
 mod ldap;
+mod lifetimes;
 mod links;
 mod mfa;
 mod realm;
+mod registration;
 mod samba;
 mod scim;
 mod users;
@@ -15,10 +19,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use hearth_service::pki::{Authority, LeafRequest};
+use iam_server::store::Commit;
 use serde_json::{Value, json};
 
 use crate::common::browser::{Browser, field};
-use crate::common::{DOMAIN, RequestAuth, Server, TestResponse};
+use crate::common::{DOMAIN, RequestAuth, Server, TestResponse, memory_store};
 
 const NEW_PASSWORD: &str = "canary staple of the week";
 const SSH_KEY: &str =
@@ -54,6 +59,12 @@ impl<'a> Api<'a> {
 
     async fn get(self, path: &str) -> Value {
         self.expect(200, &format!("GET {path}"), Value::Null).await.json()
+    }
+
+    async fn change_settings(self, settings: Value) -> Value {
+        self.expect(200, "PATCH /v1/sign-in-settings", settings)
+            .await
+            .json()
     }
 
     /// Creates the user `desk`, who may only administer users, groups and providers, and returns its token.
@@ -98,6 +109,12 @@ async fn open_browser(server: &Server, name: &str) -> (Browser, TestResponse) {
     let page = browser.get(server, "/account").await;
     let response = browser.sign_in(server, &page, name).await;
     (browser, response)
+}
+
+/// Sets the cluster's feature level. Level 1 is that of an upgrade that is not finalized.
+async fn set_feature_level(server: &Server, level: u32) {
+    let commit = Commit::default().put(iam_client::feature_level::KEY, &json!({"v": 1, "level": level}));
+    memory_store(server).commit(commit).await.unwrap();
 }
 
 /// Submits a form on the account page, adding its CSRF token.

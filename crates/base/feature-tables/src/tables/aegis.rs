@@ -11,8 +11,52 @@ pub const FEATURE_LEVEL: Feature = Feature {
     stored: &["iam-client::FeatureLevelRecord"],
 };
 
+/// The sign-in settings that the previous release drops when it rewrites their record.
+pub const SIGN_IN_SETTINGS: Feature = Feature {
+    id: "sign-in-settings",
+    level: FeatureLevel(2),
+    summary: "setting session lifetimes, \"remember me\", default groups or self-registration",
+    note: "",
+    stored: &[
+        "iam-client::SignInSettingsRecord.session_lifetime_s",
+        "iam-client::SignInSettingsRecord.session_idle_timeout_s",
+        "iam-client::SignInSettingsRecord.remember_me",
+        "iam-client::SignInSettingsRecord.remember_me_lifetime_s",
+        "iam-client::SignInSettingsRecord.cli_session_lifetime_s",
+        "iam-client::SignInSettingsRecord.cli_session_idle_timeout_s",
+        "iam-client::SignInSettingsRecord.default_groups",
+        "iam-client::SignInSettingsRecord.self_registration",
+        "iam-app::BrowserRecord.remembered",
+        "iam-app::PendingRegistrationRecord",
+    ],
+};
+
+/// The mark on an imported address, which the previous release drops when it rewrites a profile.
+pub const IMPORTED_EMAIL_SIGN_IN: Feature = Feature {
+    id: "imported-email-sign-in",
+    level: FeatureLevel(2),
+    summary: "sign-in with an unverified email address from a Keycloak realm",
+    note: "Repeat the import of each realm after finalizing, so that its users can [sign in with their \
+        addresses](users.md#imported-addresses).",
+    stored: &[
+        "iam-client::ProfileRecord.sign_in_email",
+        "iam-app::ImportRecord.email_sign_in",
+    ],
+};
+
 pub(super) const TABLE: &[Feature] = &[
     FEATURE_LEVEL,
+    SIGN_IN_SETTINGS,
+    IMPORTED_EMAIL_SIGN_IN,
+    Feature {
+        id: "forward-auth-scripts",
+        level: FeatureLevel::PREVIOUS,
+        summary: "forward auth for scripts, bearer tokens, CORS preflights and long links",
+        note: "A request without a session gets 401 instead of a redirect, unless it is a browser's navigation. Preflights \
+            from a client's `--allowed-origin` reach its application. For tokens and preflights behind nginx, copy the \
+            location `/.hearth/check` from [the guide](forward-auth.md#nginx) again.",
+        stored: &["iam-app::LongLinkRecord"],
+    },
     Feature {
         id: "cross-certificates",
         level: FeatureLevel::PREVIOUS,

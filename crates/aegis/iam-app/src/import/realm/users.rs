@@ -7,6 +7,7 @@
 
 use std::collections::BTreeSet;
 
+use feature_tables::tables::aegis::IMPORTED_EMAIL_SIGN_IN;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
 use iam_authn::names::FoldedName;
@@ -23,7 +24,7 @@ use crate::import::writer::Password;
 use crate::mutate::Plan;
 use crate::policy::checks::refuse_acting_as;
 use crate::policy::members::{direct_groups, is_shard};
-use crate::policy::paths::find_user;
+use crate::policy::paths::{find_by_login_name, find_user};
 use crate::policy::provision::{ExternalUser, GroupSpec, UserSpec};
 use crate::store::Commit;
 use crate::store::records::{FactorRecord, VERSION, factor_key, password_key};
@@ -86,6 +87,14 @@ impl User {
 
     fn has_required_action(&self, action: &str) -> bool {
         self.required_actions.iter().any(|required| required == action)
+    }
+
+    /// Returns the user's address if it is not verified and the realm accepts it as a login name.
+    fn unverified_login_email(&self, realm: &Realm) -> Option<&str> {
+        let accepts_addresses =
+            realm.login_with_email_allowed != Some(false) && realm.duplicate_emails_allowed != Some(true);
+        let email = self.email.as_deref()?.trim();
+        (accepts_addresses && !self.email_verified && !email.is_empty()).then_some(email)
     }
 
     fn profile(&self) -> ExternalUser {
@@ -334,6 +343,7 @@ impl<'a> ImportedAccount<'a> {
             attributes: Some(short_digest(&attributes)),
             password: password_digest,
             factor: factor_digest,
+            email_sign_in: user.unverified_login_email(realm).is_some(),
         };
 
         // Credentials that the file has not changed must not overwrite local changes.
@@ -420,6 +430,12 @@ impl<'a> ImportedAccount<'a> {
             if is_new || Commit::default().put_user(snapshot, id, &renamed).is_ok() {
                 spec = renamed;
             }
+        }
+
+        if old.email_sign_in != new.email_sign_in || old.profile != new.profile {
+            // The mark is dropped if the stored address differs from the file's, as after a local change.
+            let email = self.user.email.as_deref().filter(|_| new.email_sign_in);
+            spec.profile.sign_in_email = email.map(|email| email.trim().to_owned());
         }
 
         // Plan the user without a password, and then add the credentials and attributes that have changed.
@@ -523,12 +539,19 @@ impl<'a> DryRun<'a> {
         };
 
         let mut notes = Vec::new();
-        let account = ImportedAccount {
+        let mut account = ImportedAccount {
             was_deleted,
             ..ImportedAccount::read(self.realm, position, user, id, previous_import, &mut notes)
         };
         if was_deleted {
             notes.push("was deleted here, so it returns disabled".to_owned());
+        }
+        let is_finalized = IMPORTED_EMAIL_SIGN_IN
+            .require(self.snapshot.feature_level())
+            .is_ok();
+        if account.record.email_sign_in && !is_finalized {
+            account.record.email_sign_in = false;
+            notes.push("cannot sign in with the email address; finalize the upgrade and repeat".to_owned());
         }
 
         if account.needs_write() {
@@ -549,6 +572,11 @@ impl<'a> DryRun<'a> {
             let lost_verification = user.email_verified && !stored.profile.email_verified;
             if has_email && (stored.profile.email.is_none() || lost_verification) {
                 notes.push("the email address is invalid, or another user's and not verified".to_owned());
+            }
+            if let Some(email) = &stored.profile.sign_in_email
+                && find_by_login_name(&self.snapshot, email).is_none_or(|(found, _)| found != id)
+            {
+                notes.push("cannot sign in with the email address, because another user has it".to_owned());
             }
             if account.previous_import.is_some() && !name.matches(&stored.name) {
                 notes.push(format!("keeps the name `{}`", stored.name));

@@ -7,7 +7,7 @@ use askama::Template;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use hearth_service::error::{ApiError, ErrorKind};
-use iam_app::http::pages::{Notice, PageForm, cookie, error_page, page, set_cookie};
+use iam_app::http::pages::{Notice, PageForm, cookie, error_page, page, set_session_cookie};
 use iam_app::http::return_to::ReturnTo;
 use iam_app::{Aegis, Browser, Caller, NewFactor};
 use qrcodegen::{QrCode, QrCodeEcc};
@@ -181,7 +181,7 @@ async fn complete_enrolment(
     {
         Ok((full_session, recovery_codes)) => {
             let response = recovery_codes_page(&recovery_codes, return_to);
-            Ok(set_cookie(response, &full_session.cookie()))
+            Ok(set_session_cookie(response, aegis, &full_session))
         }
         Err(error) => {
             let is_wrong_code = error.kind == ErrorKind::Unauthenticated;

@@ -11,6 +11,7 @@ mod form_post;
 mod links;
 pub(super) mod passkeys;
 mod prompts;
+mod registration;
 mod request;
 mod sign_in;
 mod sign_out;
@@ -29,6 +30,7 @@ pub(super) fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(account::show, account::change))
         .routes(routes!(factor::enrol_second_factor))
         .merge(links::endpoints())
+        .merge(registration::endpoints())
         .routes(routes!(authorize::consent))
         .routes(routes!(sign_out::sign_out))
         .routes(routes!(device::show, device::decide))

@@ -47,6 +47,9 @@ for (const form of document.querySelectorAll("form[data-passkey]")) {
     try {
       const answer = await (form.dataset.passkey === "make" ? make : show)(form.dataset);
       for (const [field, value] of Object.entries(answer)) form.elements.namedItem(field).value = text(value);
+      // The checkbox "Remember me" is in the password form, and also applies to a passkey.
+      const remember = document.querySelector(".remember input:checked");
+      if (remember) form.append(Object.assign(remember.cloneNode(), { type: "hidden" }));
       form.submit();
     } catch (error) {
       form.querySelector("output").textContent = `Passkey error: ${error.message}`;

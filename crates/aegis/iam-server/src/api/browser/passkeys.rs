@@ -73,6 +73,9 @@ pub(super) struct PasskeyForm {
     client_data: String,
     device_data: String,
     signature: String,
+    /// Whether the session outlasts the browser's process, if the cluster offers that.
+    #[serde(default)]
+    remember: bool,
 }
 
 /// Sign in with passkey
@@ -112,6 +115,7 @@ pub(super) async fn by_passkey(
         .sign_in_with_passkey(
             &assertion,
             partial_session_cookie,
+            input.remember,
             previous_session.as_ref(),
             &caller,
         )

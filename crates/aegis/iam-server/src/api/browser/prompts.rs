@@ -22,6 +22,9 @@ pub(super) struct SignInPage<'a> {
     passkey_challenge: Option<String>,
     /// The external identity providers, each of which gets a button.
     providers: Vec<Name>,
+    offers_remember_me: bool,
+    remember: bool,
+    offers_registration: bool,
 }
 
 impl<'a> SignInPage<'a> {
@@ -33,6 +36,9 @@ impl<'a> SignInPage<'a> {
             notice: Notice::NONE,
             passkey_challenge: aegis.sign_in_challenge(),
             providers: aegis.offered_providers(),
+            offers_remember_me: aegis.offers_remember_me(),
+            remember: false,
+            offers_registration: aegis.offers_registration(),
         }
     }
 
@@ -44,6 +50,11 @@ impl<'a> SignInPage<'a> {
     /// Fills in the username field.
     pub(super) fn username(self, username: &'a str) -> Self {
         Self { username, ..self }
+    }
+
+    /// Ticks the checkbox "Remember me".
+    pub(super) fn remember(self, remember: bool) -> Self {
+        Self { remember, ..self }
     }
 
     pub(super) fn error(mut self, message: impl fmt::Display) -> Self {

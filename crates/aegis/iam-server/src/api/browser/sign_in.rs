@@ -3,10 +3,10 @@
 use axum::http::HeaderMap;
 use axum::response::Response;
 use hearth_service::error::{ErrorKind, http_status};
-use iam_app::http::pages::{Notice, PageForm, cookie, error_page, redirect, set_cookie};
+use iam_app::http::pages::{Notice, PageForm, cookie, error_page, redirect, set_session_cookie};
 use iam_app::http::return_to::ReturnTo;
 use iam_app::openid::AuthorizationStage;
-use iam_app::{Aegis, Browser, BrowserSignIn, Caller};
+use iam_app::{Aegis, Browser, BrowserSignIn, Caller, PasswordSignIn};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -22,6 +22,9 @@ pub(super) struct SignInForm {
     password: String,
     /// Path of the page to continue to.
     then: String,
+    /// Whether the session outlasts the browser's process, if the cluster offers that.
+    #[serde(default)]
+    remember: bool,
 }
 
 /// Submit sign-in form
@@ -47,13 +50,13 @@ pub(super) async fn sign_in(
         Ok(previous_session) => previous_session,
         Err(response) => return *response,
     };
+    let form = PasswordSignIn {
+        username: &input.username,
+        password: &input.password,
+        remember: input.remember,
+    };
     let signed_in = aegis
-        .sign_in_browser(
-            &input.username,
-            &input.password,
-            previous_session.as_ref(),
-            &caller,
-        )
+        .sign_in_browser(form, previous_session.as_ref(), &caller)
         .await;
     match signed_in {
         Ok(signed_in) => after_first_factor(&aegis, &return_to, signed_in, &caller).await,
@@ -72,6 +75,7 @@ pub(super) async fn sign_in(
             SignInPage::new(&aegis, &return_to)
                 .client_name(client_name.as_deref())
                 .username(&input.username)
+                .remember(input.remember)
                 .error(&error)
                 .respond(status)
         }
@@ -89,10 +93,10 @@ pub(super) async fn after_first_factor(
 ) -> Response {
     match signed_in {
         BrowserSignIn::Complete(browser) => finish_sign_in(aegis, return_to, &browser, caller).await,
-        BrowserSignIn::NeedsSecondFactor(partial_session) => set_cookie(
-            ask_second_factor(aegis, return_to, &partial_session).await,
-            &partial_session.cookie(),
-        ),
+        BrowserSignIn::NeedsSecondFactor(partial_session) => {
+            let response = ask_second_factor(aegis, return_to, &partial_session).await;
+            set_session_cookie(response, aegis, &partial_session)
+        }
     }
 }
 
@@ -117,7 +121,7 @@ pub(super) async fn finish_sign_in(
         }
         ReturnTo::Device(_) | ReturnTo::Account | ReturnTo::Console(_) => redirect(&return_to.to_path()),
     };
-    set_cookie(response, &browser.cookie())
+    set_session_cookie(response, aegis, browser)
 }
 
 /// A TOTP or recovery code.
