@@ -16,6 +16,7 @@ mod factor;
 mod federation;
 mod flows;
 mod foreign_clients;
+mod forward_auth;
 mod gains;
 mod interop;
 mod issuers;

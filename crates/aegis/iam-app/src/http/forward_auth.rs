@@ -1,5 +1,6 @@
-//! Forward-auth endpoints, which a reverse proxy calls before it forwards a request to an application. Only a
-//! signed-in user with access to the application gets a 2xx response.
+//! Forward-auth endpoints, which a reverse proxy calls before it forwards a request to an application. A 2xx
+//! response needs a session or a bearer token with access to the application. The one exception is a CORS
+//! preflight from an origin that the application's client allows.
 //!
 //! Traefik and Caddy relay every other response to the browser. nginx's `auth_request` understands only 401
 //! and 403, so nginx calls `/check` and sends a rejected request to `/sign-in`.
@@ -7,18 +8,19 @@
 //! The `{client}` in a route names the OAuth client that is registered for the application. Aegis runs the
 //! authorization code flow on the application's behalf, and keeps the session in a cookie on its host.
 
+use askama::Template;
 use axum::Router;
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::any;
 use hearth_api::Path;
 use hearth_service::error::{ApiError, ErrorKind};
 
 use super::oauth::no_store;
-use super::pages::{named_cookie, redirect};
+use super::pages::{named_cookie, redirect, render_failure};
 use crate::aegis::Aegis;
 use crate::caller::Caller;
-use crate::openid::forward_auth::{CALLBACK_PATH, ProtectedApplication};
+use crate::openid::forward_auth::{BearerDecision, CALLBACK_PATH, Identity, ProtectedApplication};
 use crate::openid::grant_error::GrantError;
 
 /// A path on the application's host, like `CALLBACK_PATH`. Aegis answers both in place of the application.
@@ -36,6 +38,14 @@ const IDENTITY_HEADERS: [&str; 6] = [
 // The two kinds of cookie. `cookie_name` builds the full name.
 const SESSION_COOKIE: &str = "app";
 const PKCE_VERIFIER_COOKIE: &str = "pkce";
+/// With a longer `Location`, a response's headers would exceed nginx's default buffer of 4 KiB.
+const MAX_LOCATION_BYTES: usize = 3072;
+
+#[derive(Template)]
+#[template(path = "long_redirect.html")]
+struct LongRedirectPage<'a> {
+    location: &'a str,
+}
 
 /// Returns the forward-auth routes. They follow the proxies' protocols, so they are not in the OpenAPI
 /// document.
@@ -50,6 +60,7 @@ pub fn router() -> Router<Aegis> {
 struct ForwardedRequest<'a> {
     application: ProtectedApplication<'a>,
     headers: &'a HeaderMap,
+    method: &'a str,
     uri: &'a str,
     path: &'a str,
     query: &'a str,
@@ -72,6 +83,36 @@ fn join_names(names: &[String]) -> String {
     let encode = |name: &String| name.replace('%', "%25").replace(',', "%2C");
     let encoded: Vec<String> = names.iter().map(encode).collect();
     encoded.join(",")
+}
+
+/// Returns the values of [`IDENTITY_HEADERS`], in their order.
+fn identity_values(identity: Identity) -> [String; 6] {
+    [
+        identity.subject.to_string(),
+        identity.username,
+        identity.display_name,
+        identity.verified_email.unwrap_or_default(),
+        join_names(&identity.groups),
+        join_names(&identity.roles),
+    ]
+}
+
+/// Sends the browser to `location`, with a page if the URL is too long for a header.
+fn redirect_to_any_length(location: &str) -> Response {
+    if location.len() <= MAX_LOCATION_BYTES {
+        return redirect(location);
+    }
+    let headers = [
+        (header::CONTENT_TYPE, "text/html; charset=utf-8"),
+        (header::CONTENT_SECURITY_POLICY, "default-src 'none'"),
+        // The page's own URL has the authorization code.
+        (header::REFERRER_POLICY, "no-referrer"),
+    ];
+    // A proxy takes any 2xx status for an admission. Browsers show the body of a 300 without `Location`.
+    match (LongRedirectPage { location }).render() {
+        Ok(page) => no_store((StatusCode::MULTIPLE_CHOICES, headers, page).into_response()),
+        Err(error) => render_failure(error),
+    }
 }
 
 impl<'a> ForwardedRequest<'a> {
@@ -97,7 +138,11 @@ impl<'a> ForwardedRequest<'a> {
             .to_str()
             .unwrap_or("/");
         let (path, query) = uri.split_once('?').unwrap_or((uri, ""));
+        let method = headers
+            .get("x-forwarded-method")
+            .map_or("GET", |method| method.to_str().unwrap_or_default());
         Ok(Self {
+            method,
             application: aegis.protected_application(client).await?,
             headers,
             uri,
@@ -121,6 +166,73 @@ impl<'a> ForwardedRequest<'a> {
         named_cookie(self.headers, &self.cookie_name(cookie_kind))
     }
 
+    fn header(&self, name: &str) -> Option<&'a str> {
+        self.headers.get(name)?.to_str().ok()
+    }
+
+    fn bearer_token(&self) -> Option<&'a str> {
+        let (scheme, token) = self.header("authorization")?.split_once(' ')?;
+        scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
+    }
+
+    /// Returns the request's `Origin`, if its scripts may call the application.
+    fn allowed_origin(&self) -> Option<&'a str> {
+        self.header("origin")
+            .filter(|origin| self.application.allows_origin(origin))
+    }
+
+    /// Returns whether this is a CORS preflight from an allowed origin. Browsers send no credentials with it.
+    fn is_allowed_preflight(&self) -> bool {
+        let has_credentials =
+            self.headers.contains_key(header::COOKIE) || self.headers.contains_key(header::AUTHORIZATION);
+        self.method == "OPTIONS"
+            && self.headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD)
+            && self.allowed_origin().is_some()
+            && !has_credentials
+    }
+
+    /// Returns whether a browser is loading a page, and can therefore follow a redirect to the sign-in.
+    fn is_navigation(&self) -> bool {
+        // A write is never redirected: the sign-in page's 200 would make it look as if it had succeeded.
+        if !matches!(self.method, "GET" | "HEAD") {
+            return false;
+        }
+        if let Some(mode) = self.header("sec-fetch-mode") {
+            return mode == "navigate";
+        }
+        // Browsers send `Sec-Fetch-Mode` only over HTTPS.
+        let accepts_html = self
+            .header("accept")
+            .is_some_and(|accept| accept.contains("text/html"));
+        accepts_html && self.header("x-requested-with") != Some("XMLHttpRequest")
+    }
+
+    /// Builds a refusal that a script of an allowed origin can read.
+    fn refusal(&self, status: StatusCode, text: &'static str) -> Response {
+        let response = text_response(status, text);
+        let Some(origin) = self.allowed_origin() else {
+            return response;
+        };
+        let cors_headers = [
+            (header::ACCESS_CONTROL_ALLOW_ORIGIN, origin),
+            (header::ACCESS_CONTROL_ALLOW_CREDENTIALS, "true"),
+        ];
+        (cors_headers, response).into_response()
+    }
+
+    /// Builds the 401 response for a request that cannot be sent to the sign-in page (RFC 6750 section 3).
+    fn unauthorized(&self) -> Response {
+        let mut challenge = "Bearer";
+        let mut text = "You are not signed in. Reload the application, or send an access token.\n";
+        if self.bearer_token().is_some() {
+            challenge = "Bearer error=\"invalid_token\"";
+            text = "The token is invalid, has expired or is not meant for this application. Send an OAuth \
+                    client's access token; API keys and tokens for the cluster are not accepted.\n";
+        }
+        let response = self.refusal(StatusCode::UNAUTHORIZED, text);
+        ([(header::WWW_AUTHENTICATE, challenge)], response).into_response()
+    }
+
     /// Redirects the browser and sets a cookie. An empty `value` deletes the cookie.
     fn redirect_with_cookie(&self, location: &str, cookie_kind: &str, value: &str) -> Response {
         let secure = if self.application.is_https() {
@@ -140,33 +252,39 @@ impl<'a> ForwardedRequest<'a> {
             "{}={value}; Path=/; HttpOnly; SameSite=Lax{secure}{max_age}",
             self.cookie_name(cookie_kind)
         );
-        ([(header::SET_COOKIE, cookie)], redirect(location)).into_response()
+        ([(header::SET_COOKIE, cookie)], redirect_to_any_length(location)).into_response()
     }
 
-    /// Returns the 200 response with the identity headers, or `None` if the request has no valid session.
-    /// Requests for the callback and sign-out paths are never admitted.
-    async fn admit(&self) -> Result<Option<Response>, ApiError> {
+    /// Returns the 200 response that admits the request, or 403 for a valid token without access. Returns `None`
+    /// if the request has no valid credential. Requests for the callback and sign-out paths are never admitted.
+    async fn decide(&self) -> Result<Option<Response>, ApiError> {
         if self.path == CALLBACK_PATH || self.path == SIGN_OUT_PATH {
             return Ok(None);
         }
+        if self.is_allowed_preflight() {
+            let no_identity = Default::default();
+            return self.admit(no_identity).map(Some);
+        }
+        // The session comes first, because an application's pages may send bearer tokens of its own.
         let cookie = self.cookie(SESSION_COOKIE).unwrap_or_default();
-        let Some((user, roles)) = self.application.user(cookie).await? else {
+        if let Some(user) = self.application.user(cookie).await? {
+            return self.admit(identity_values(user)).map(Some);
+        }
+        let Some(token) = self.bearer_token() else {
             return Ok(None);
         };
+        match self.application.check_bearer(token).await? {
+            BearerDecision::Admitted(identity) => self.admit(identity_values(identity)).map(Some),
+            BearerDecision::InvalidToken => Ok(None),
+            BearerDecision::Forbidden => Ok(Some(self.refusal(
+                StatusCode::FORBIDDEN,
+                "The token's owner lacks a group or a second factor that this application requires.\n",
+            ))),
+        }
+    }
 
-        let verified_email = match user.email_verified {
-            Some(true) => user.email,
-            _ => None,
-        };
-        // The order is that of `IDENTITY_HEADERS`.
-        let values = [
-            user.sub.to_string(),
-            user.preferred_username.unwrap_or_default(),
-            user.name.unwrap_or_default(),
-            verified_email.unwrap_or_default(),
-            join_names(&user.groups.unwrap_or_default()),
-            join_names(&roles),
-        ];
+    /// Returns the 200 response with `values` in the identity headers.
+    fn admit(&self, values: [String; 6]) -> Result<Response, ApiError> {
         let mut response = no_store(StatusCode::OK.into_response());
         for (name, value) in IDENTITY_HEADERS.into_iter().zip(values) {
             // If a value in this response is empty, some versions of Caddy do not overwrite the header. The
@@ -178,7 +296,7 @@ impl<'a> ForwardedRequest<'a> {
                 .map_err(|error| ApiError::internal("writing an identity header", error))?;
             response.headers_mut().insert(name, value);
         }
-        Ok(Some(response))
+        Ok(response)
     }
 
     /// Completes the authorization code flow: exchanges the code for a session cookie and redirects to the
@@ -198,9 +316,8 @@ impl<'a> ForwardedRequest<'a> {
         let verifier = self.cookie(PKCE_VERIFIER_COOKIE);
         match self.application.finish(&code, verifier, caller).await {
             Ok(session) => {
-                // The `state` parameter carries the path that the browser first asked for.
-                let original_path = parameter("state").unwrap_or_default();
-                let location = self.application.url(&original_path);
+                let state = parameter("state").unwrap_or_default();
+                let location = self.application.return_url(&state).await;
                 Ok(self.redirect_with_cookie(&location, SESSION_COOKIE, &session))
             }
             Err(GrantError::Api(error)) => Err(error),
@@ -213,9 +330,17 @@ impl<'a> ForwardedRequest<'a> {
 }
 
 /// Handles nginx's `auth_request`: a request without a valid session gets 401 instead of a redirect.
-async fn check(aegis: Aegis, Path(client): Path<String>, headers: HeaderMap) -> Result<Response, ApiError> {
-    let request = ForwardedRequest::new(&aegis, &client, &headers).await?;
-    match request.admit().await? {
+async fn check(
+    aegis: Aegis,
+    method: Method,
+    Path(client): Path<String>,
+    headers: HeaderMap,
+) -> Result<Response, ApiError> {
+    let mut request = ForwardedRequest::new(&aegis, &client, &headers).await?;
+    // By default nginx passes the caller's headers on, so a GET could pose as a preflight with
+    // `X-Forwarded-Method`. Only nginx's configuration decides the method of this request.
+    request.method = method.as_str();
+    match request.decide().await? {
         Some(response) => Ok(response),
         None => Ok(text_response(StatusCode::UNAUTHORIZED, "")),
     }
@@ -230,7 +355,7 @@ async fn serve(
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
     let request = ForwardedRequest::new(&aegis, &client, &headers).await?;
-    match request.admit().await? {
+    match request.decide().await? {
         Some(response) => Ok(response),
         None => handle_unadmitted(&request, &caller).await,
     }
@@ -250,9 +375,6 @@ async fn sign_in(
 /// Handles a request that was not admitted: the OAuth callback, a sign-out, or the start of a sign-in.
 async fn handle_unadmitted(request: &ForwardedRequest<'_>, caller: &Caller) -> Result<Response, ApiError> {
     let headers = request.headers;
-    let is_read = headers
-        .get("x-forwarded-method")
-        .is_none_or(|method| method == "GET" || method == "HEAD");
     match request.path {
         CALLBACK_PATH => request.callback(caller).await,
         SIGN_OUT_PATH => {
@@ -269,15 +391,14 @@ async fn handle_unadmitted(request: &ForwardedRequest<'_>, caller: &Caller) -> R
             // The empty value deletes the cookie.
             Ok(request.redirect_with_cookie(&location, SESSION_COOKIE, ""))
         }
-        // Do not redirect a write: the sign-in page's 200 would make it look as if it had succeeded.
-        _ if !is_read => Ok(text_response(
-            StatusCode::UNAUTHORIZED,
-            "You are not signed in. Reload the application.\n",
-        )),
+        _ if request.bearer_token().is_some() || !request.is_navigation() => Ok(request.unauthorized()),
         _ => {
             // Start a sign-in. The tabs of a browser share the cookie, so an existing verifier is reused.
             let existing_verifier = request.cookie(PKCE_VERIFIER_COOKIE);
-            let (location, verifier) = request.application.begin(request.uri, existing_verifier)?;
+            let (location, verifier) = request
+                .application
+                .begin(request.uri, existing_verifier, caller)
+                .await?;
             Ok(request.redirect_with_cookie(&location, PKCE_VERIFIER_COOKIE, &verifier))
         }
     }

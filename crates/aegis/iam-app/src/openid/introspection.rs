@@ -77,7 +77,7 @@ impl Introspection {
 impl Aegis {
     /// Verifies an OAuth client's access token, and returns its claims and its client. Returns `None` if the
     /// token is invalid, its client was deleted, or its chain is no longer live.
-    async fn verify_live_access_token(
+    pub(super) async fn verify_live_access_token(
         &self,
         token: &str,
     ) -> Result<Option<(ResourceClaims, Client)>, ApiError> {

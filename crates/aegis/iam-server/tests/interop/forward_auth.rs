@@ -4,17 +4,20 @@
 //! For each request, the reverse proxy asks Aegis whether the user is signed in. It then either passes the
 //! request to the application, with the user's identity in `Remote-*` headers, or returns Aegis's refusal.
 
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, Method};
 use serde_json::{Value, json};
 
 use super::process::{Process, find_program};
 use super::web::HttpBrowser;
 use super::{Provider, USER};
+use crate::chromium::{Driver, fingerprint};
 use crate::common::browser::{Browser, encode, parameter, redirect_target};
 use crate::common::relying_party::{RelyingParty, call};
-use crate::common::tls;
+use crate::common::{PASSWORD, tls};
 
 const GUIDE: &str = include_str!("../../../../../docs/guides/forward-auth.md");
+/// The origin of a script that calls the application.
+const SCRIPT_ORIGIN: &str = "https://board.example";
 
 /// The protected application: responds with the `Remote-*` identity headers that it received.
 async fn echo(headers: HeaderMap) -> String {
@@ -103,7 +106,10 @@ async fn start_proxy(proxy: Proxy, provider: &Provider, port: u16) -> Option<Pro
     let block = guide_code_block(proxy.guide_language())
         .replace("http://127.0.0.1:3000", &application)
         .replace("/etc/hearth/ca.crt", "ca.crt")
-        .replace("cloud.example.org:8440", &api_address);
+        .replace("cloud.example.org:8440", &api_address)
+        // Only users with many groups need these larger buffers. Everything else must work without them.
+        .replace("proxy_buffer_size 16k;\nproxy_buffers 8 16k;\n", "");
+    assert!(!block.contains("proxy_buffer"));
 
     std::fs::write(dir.join("proxy.yml"), proxy.config(&block, port)).unwrap();
     let arguments = proxy.arguments(port);
@@ -143,7 +149,7 @@ async fn assert_proxy_protects_application(proxy: Proxy) {
 
     // Only members of the group may use the application, and the group starts empty.
     set_members(&provider, json!([])).await;
-    let settings = json!({"forward_auth_url": origin, "allowed_groups": ["Büro,admins"]});
+    let settings = json!({"forward_auth_url": origin, "allowed_groups": ["Büro,admins"], "allowed_origins": [SCRIPT_ORIGIN]});
     provider
         .register(json!({"name": "wiki", "redirect_uris": [], "settings": settings}))
         .await;
@@ -192,6 +198,108 @@ async fn assert_proxy_protects_application(proxy: Proxy) {
     set_members(&provider, member).await;
 
     check_sign_outs(&provider, &mut browser, &origin, &url, &expected_identity).await;
+    check_scripts(&provider, &url).await;
+    check_bearer_tokens(&provider, &url).await;
+
+    // A link of 8000 characters survives the sign-in, whichever characters it has.
+    let long_url = format!("{origin}/board?state={}", "%7B/a&b=".repeat(1000));
+    let page = provider.new_browser().sign_in(&long_url).await;
+    assert_eq!(page.url.as_str(), long_url);
+    assert_eq!(page.text, expected_identity);
+}
+
+/// A script without a session gets 401, and only its preflight reaches the application.
+async fn check_scripts(provider: &Provider, url: &str) {
+    let http = provider.new_browser().http;
+    let refused = http
+        .get(url)
+        .header("origin", SCRIPT_ORIGIN)
+        .send()
+        .await
+        .unwrap();
+    assert_eq!(refused.status(), 401);
+    assert_eq!(refused.headers()["www-authenticate"], "Bearer");
+    assert_eq!(refused.headers()["access-control-allow-origin"], SCRIPT_ORIGIN);
+
+    let preflight = |method: Method, origin: &str| {
+        http.request(method, url)
+            .header("origin", origin)
+            .header("access-control-request-method", "PUT")
+            .header("x-forwarded-method", "OPTIONS")
+    };
+    let admitted = preflight(Method::OPTIONS, SCRIPT_ORIGIN).send().await.unwrap();
+    assert_eq!(admitted.status(), 200);
+    assert_eq!(admitted.text().await.unwrap(), "");
+    for request in [
+        preflight(Method::GET, SCRIPT_ORIGIN),
+        preflight(Method::OPTIONS, "https://other.example"),
+    ] {
+        assert_eq!(request.send().await.unwrap().status(), 401);
+    }
+    let forged = preflight(Method::OPTIONS, SCRIPT_ORIGIN)
+        .header("remote-user", "root")
+        .send()
+        .await
+        .unwrap();
+    assert!(forged.status() == 403 || forged.text().await.unwrap().is_empty());
+}
+
+/// A client's token for the application passes with every method, if the client is in the allowed group.
+async fn check_bearer_tokens(provider: &Provider, url: &str) {
+    let http = provider.new_browser().http;
+    let settings = json!({"client_credentials": true, "audiences": ["wiki"]});
+    let secret = provider
+        .register(json!({"name": "robot", "redirect_uris": [], "settings": settings}))
+        .await;
+    let robot = RelyingParty {
+        name: "robot",
+        secret: Some(secret),
+    };
+    let tokens = robot
+        .token(&provider.server, &[("grant_type", "client_credentials")])
+        .await;
+    let token = tokens.str("/access_token");
+    assert_eq!(
+        http.get(url).bearer_auth(&token).send().await.unwrap().status(),
+        403
+    );
+
+    robot
+        .configure(
+            &provider.server,
+            &provider.root,
+            json!({"service_groups": ["Büro,admins"]}),
+        )
+        .await;
+    for request in [
+        http.get(url),
+        http.post(url).body("x"),
+        http.put(url).body("x"),
+        http.delete(url),
+    ] {
+        let text = request
+            .bearer_auth(&token)
+            .send()
+            .await
+            .unwrap()
+            .text()
+            .await
+            .unwrap();
+        assert!(text.ends_with("remote-user=client/robot"), "{text}");
+    }
+    assert_eq!(
+        http.head(url).bearer_auth(&token).send().await.unwrap().status(),
+        200
+    );
+    assert_eq!(
+        http.get(url)
+            .bearer_auth(&provider.root)
+            .send()
+            .await
+            .unwrap()
+            .status(),
+        401
+    );
 }
 
 /// Each way of signing out also invalidates copies of the cookie.
@@ -240,6 +348,40 @@ async fn caddy_protects_an_application() {
     assert_proxy_protects_application(Proxy::Caddy).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn chromium_returns_to_a_long_link_and_its_scripts_get_401() {
+    if find_program("chromedriver").is_none() {
+        return;
+    }
+    let provider = Provider::start().await;
+    let port = test_env::reserve_port().unwrap();
+    let origin = format!("https://127.0.0.1:{port}");
+    let settings = json!({"forward_auth_url": origin});
+    provider
+        .register(json!({"name": "wiki", "redirect_uris": [], "settings": settings}))
+        .await;
+    let Some(_process) = start_proxy(Proxy::Nginx, &provider, port).await else {
+        return;
+    };
+    let keys =
+        ["aegis.key", "api.key"].map(|file| std::fs::read_to_string(provider.dir().join(file)).unwrap());
+    let browser = Driver::start(provider.dir(), &keys.map(|key| fingerprint(&key)).join(",")).await;
+
+    let url = format!("{origin}/board?state={}", "%7B/a&b=".repeat(1000));
+    browser.open(&url).await;
+    browser.fill("[name=username]", USER).await;
+    browser.fill("[name=password]", PASSWORD).await;
+    browser.click("[action='/sign-in'] button").await;
+    browser.wait_for_text("remote-user=").await;
+    assert_eq!(browser.evaluate("return location.href").await, url);
+
+    for (credentials, status) in [("same-origin", 200), ("omit", 401)] {
+        let script = format!("return fetch('/data', {{credentials: '{credentials}'}}).then((r) => r.status)");
+        assert_eq!(browser.evaluate(&script).await, status);
+    }
+    browser.quit().await;
+}
+
 /// Aegis's response to a proxy's forward-auth request. A missing header is empty.
 struct AuthResponse {
     status: u16,
@@ -262,6 +404,7 @@ async fn forward_auth(
     let response = request
         .header("x-forwarded-uri", uri)
         .header("cookie", cookie)
+        .header("accept", "text/html")
         .send()
         .await
         .unwrap();

@@ -115,7 +115,9 @@ async fn a_code_is_refused_to_another_client_without_ending_its_tokens() {
 /// Asks Aegis whether a request for `uri` may pass, as a reverse proxy in front of the application `wiki`
 /// does. Returns the response status and headers.
 async fn forward_auth(server: &Server, uri: &str, headers: &[(&str, &str)]) -> (u16, HeaderMap) {
-    let mut request = Request::get("/forward-auth/wiki").header("x-forwarded-uri", uri);
+    let mut request = Request::get("/forward-auth/wiki")
+        .header("x-forwarded-uri", uri)
+        .header("accept", "text/html");
     for (name, value) in headers {
         request = request.header(*name, *value);
     }

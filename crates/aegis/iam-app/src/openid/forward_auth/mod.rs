@@ -7,27 +7,28 @@
 //!
 //! Browsers are only redirected to the client's registered origin, regardless of the request.
 
+mod bearer;
+mod identity;
+mod long_links;
+
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hearth_service::error::ApiError;
 use iam_authn::{Secret, SecretKind, pkce, redirect};
 
-use super::claims::UserInfo;
+pub(crate) use self::bearer::BearerDecision;
+pub(crate) use self::identity::Identity;
 use super::clients::Client;
 use super::grant_error::GrantError;
-use super::scopes::Scopes;
 use crate::aegis::Aegis;
 use crate::caller::Caller;
 use crate::crypto::random_bytes;
 use crate::errors::{invalid, no_such};
-use crate::policy::members::groups_of;
 use crate::store::openid_records::Grant;
 
 /// The path of the redirect URI.
 pub const CALLBACK_PATH: &str = "/.hearth/callback";
 const SCOPE: &str = "profile email groups";
-/// A longer path would make the redirect exceed nginx's default buffer size.
-const MAX_ENCODED_PATH: usize = 2048;
 
 impl Client {
     /// Returns the redirect URI for forward auth, if that is enabled.
@@ -46,8 +47,7 @@ pub struct ProtectedApplication<'a> {
 
 /// Returns `path` if it can safely be appended to an origin, and `/` otherwise.
 fn local_path(path: &str) -> &str {
-    let is_plain =
-        path.bytes().all(|byte| byte.is_ascii_graphic()) && redirect::encode(path).len() <= MAX_ENCODED_PATH;
+    let is_plain = path.bytes().all(|byte| byte.is_ascii_graphic());
     if is_plain && path.starts_with('/') && !path.starts_with("/.hearth/") {
         path
     } else {
@@ -104,13 +104,29 @@ impl ProtectedApplication<'_> {
         self.origin.starts_with("https:")
     }
 
-    pub(crate) fn url(&self, path: &str) -> String {
-        format!("{}{}", self.origin, local_path(path))
+    /// Returns whether scripts of `origin` may call the application.
+    pub(crate) fn allows_origin(&self, origin: &str) -> bool {
+        self.client
+            .options
+            .allowed_origins
+            .iter()
+            .any(|allowed| allowed == origin)
+    }
+
+    /// Returns the URL at which the sign-in with this OAuth `state` started.
+    pub(crate) async fn return_url(&self, state: &str) -> String {
+        let path = self.path_of_state(state).await;
+        format!("{}{}", self.origin, local_path(&path))
     }
 
     /// Starts a sign-in that returns to `path`. Returns the authorization URL and the PKCE verifier that the
     /// browser must store. An existing verifier is reused, because all tabs of a browser share it.
-    pub(crate) fn begin(&self, path: &str, verifier: Option<&str>) -> Result<(String, String), ApiError> {
+    pub(crate) async fn begin(
+        &self,
+        path: &str,
+        verifier: Option<&str>,
+        caller: &Caller,
+    ) -> Result<(String, String), ApiError> {
         // The verifiers that are generated below have the format of a challenge (32 bytes in base64url), so
         // `is_challenge` can validate them.
         let verifier = match verifier.filter(|text| pkce::is_challenge(text)) {
@@ -119,12 +135,13 @@ impl ProtectedApplication<'_> {
         };
         let callback = self.client.callback().unwrap_or_default();
         let challenge = pkce::challenge_of(&verifier);
+        let state = self.state_for_path(local_path(path), caller).await;
         let parameters = [
             ("client_id", self.client.id()),
             ("redirect_uri", &callback),
             ("response_type", "code"),
             ("scope", SCOPE),
-            ("state", local_path(path)),
+            ("state", &state),
             ("code_challenge", &challenge),
             ("code_challenge_method", pkce::METHOD),
         ];
@@ -168,17 +185,13 @@ impl ProtectedApplication<'_> {
         Ok(is_live.then_some((secret, chain.grant)))
     }
 
-    /// Returns the user and their roles if the cookie grants access to the application.
-    pub(crate) async fn user(&self, cookie: &str) -> Result<Option<(UserInfo, Vec<String>)>, ApiError> {
+    /// Returns the user if the cookie grants access to the application.
+    pub(crate) async fn user(&self, cookie: &str) -> Result<Option<Identity>, ApiError> {
         let Some((_, grant)) = self.session(cookie).await? else {
             return Ok(None);
         };
         let snapshot = self.aegis.authorizer().snapshot();
-        let groups = groups_of(&snapshot, grant.principal).into_iter().collect();
-        let roles = self.client.roles_of(&groups);
-        let role_names = roles.into_iter().map(str::to_owned).collect();
-        let user = UserInfo::of(&snapshot, grant.principal, Scopes::parse(SCOPE));
-        Ok(Some((user, role_names)))
+        Ok(Some(Identity::of_user(&snapshot, &self.client, grant.principal)))
     }
 
     /// Ends the application's session and returns the URL of the logout page. If the user initiated the
