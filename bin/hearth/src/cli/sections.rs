@@ -24,6 +24,27 @@ const S3: (&str, &str) = (
 pub(super) const PAGES: &[Page] = &[
     Page {
         sections: &[
+            ("Pages", "organisation-name logo no-logo"),
+            (
+                "Sessions",
+                "require-mfa session-lifetime session-idle-timeout remember-me remember-me-lifetime \
+                 cli-session-lifetime cli-session-idle-timeout",
+            ),
+            (
+                "New users",
+                "default-group clear-default-groups self-registration",
+            ),
+        ],
+        commands: &[(
+            "iam sign-in update",
+            &[
+                "--session-lifetime 10h --session-idle-timeout 30m --remember-me",
+                "--self-registration --default-group customers",
+            ],
+        )],
+    },
+    Page {
+        sections: &[
             ("Cluster", "name only nodes domain"),
             (
                 "Addresses",

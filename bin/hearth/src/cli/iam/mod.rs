@@ -29,7 +29,7 @@ pub(crate) enum Iam {
     /// Manage the SMTP server for invitations and password resets
     #[command(subcommand)]
     Smtp(users::Smtp),
-    /// Manage the organisation's name and logo, and MFA for everybody
+    /// Manage the sign-in pages, MFA for everybody, session lifetimes and new users
     #[command(subcommand)]
     Settings(users::Settings),
     /// Regain access as an administrator. Run it on a control-plane node

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use hearth_types::Name;
 
 use super::sso;
-use crate::cli::values::seconds;
+use crate::cli::values::{duration, seconds};
 
 #[derive(Subcommand)]
 pub(crate) enum User {
@@ -231,7 +231,46 @@ pub(crate) enum Settings {
         no_logo: bool,
         #[command(flatten)]
         mfa: RequireMfa,
+        #[command(flatten)]
+        sessions: SessionSettings,
+        #[command(flatten)]
+        new_users: NewUserSettings,
     },
+}
+
+#[derive(Args)]
+pub(crate) struct SessionSettings {
+    /// End browser sessions this long after the sign-in: 5m to 365d; initially 12h
+    #[arg(long, value_name = "DURATION", value_parser = duration::<u64>)]
+    pub(crate) session_lifetime: Option<u64>,
+    /// End browser sessions that are unused for this long: 5m to 365d, or 0 for never; initially 0
+    #[arg(long, value_name = "DURATION", value_parser = duration::<u64>)]
+    pub(crate) session_idle_timeout: Option<u64>,
+    /// Offer "Remember me" on the sign-in page
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) remember_me: Option<bool>,
+    /// End remembered sessions this long after the sign-in: 5m to 365d; initially 30d
+    #[arg(long, value_name = "DURATION", value_parser = duration::<u64>)]
+    pub(crate) remember_me_lifetime: Option<u64>,
+    /// End CLI sessions this long after the sign-in: 15m to 365d; initially 30d
+    #[arg(long, value_name = "DURATION", value_parser = duration::<u64>)]
+    pub(crate) cli_session_lifetime: Option<u64>,
+    /// End CLI sessions that are unused for this long: 15m to 365d; initially 7d
+    #[arg(long, value_name = "DURATION", value_parser = duration::<u64>)]
+    pub(crate) cli_session_idle_timeout: Option<u64>,
+}
+
+#[derive(Args)]
+pub(crate) struct NewUserSettings {
+    /// Group that new users join, except those of imports, LDAP and SCIM (repeatable; replaces the list)
+    #[arg(long, value_name = "GROUP")]
+    pub(crate) default_group: Vec<String>,
+    /// Let new users join no group
+    #[arg(long, conflicts_with = "default_group")]
+    pub(crate) clear_default_groups: bool,
+    /// Let anybody with an email address create an account; needs an SMTP server
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) self_registration: Option<bool>,
 }
 
 #[derive(Clone, Copy, ValueEnum)]

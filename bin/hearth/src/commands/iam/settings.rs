@@ -39,6 +39,19 @@ fn json_text(value: &impl Serialize) -> String {
     }
 }
 
+/// Formats a lifetime exactly, in the largest unit that divides it. 0 stands for none, and gives no text.
+fn lifetime_text(seconds: u64) -> String {
+    if seconds == 0 {
+        return String::new();
+    }
+    for (unit_s, symbol) in [(86_400, 'd'), (3600, 'h'), (60, 'm')] {
+        if seconds.is_multiple_of(unit_s) {
+            return format!("{}{symbol}", seconds / unit_s);
+        }
+    }
+    format!("{seconds}s")
+}
+
 /// Shows the sign-in settings, after changing them if the command is `update`.
 pub(super) async fn run(env: &Env, command: Settings) -> Result<()> {
     if let Settings::Update {
@@ -46,6 +59,8 @@ pub(super) async fn run(env: &Env, command: Settings) -> Result<()> {
         logo,
         no_logo,
         mfa,
+        sessions,
+        new_users,
     } = command
     {
         let logo = logo.map(|file| read_small_file("logo", &file)).transpose()?;
@@ -58,12 +73,27 @@ pub(super) async fn run(env: &Env, command: Settings) -> Result<()> {
         let mut update = SignInSettingsUpdate::default();
         update.organisation_name = organisation_name;
         update.require_mfa = mfa.require_mfa;
+        update.session_lifetime_s = sessions.session_lifetime;
+        update.session_idle_timeout_s = sessions.session_idle_timeout;
+        update.remember_me = sessions.remember_me;
+        update.remember_me_lifetime_s = sessions.remember_me_lifetime;
+        update.cli_session_lifetime_s = sessions.cli_session_lifetime;
+        update.cli_session_idle_timeout_s = sessions.cli_session_idle_timeout;
+        update.self_registration = new_users.self_registration;
+        if new_users.clear_default_groups || !new_users.default_group.is_empty() {
+            update.default_groups = Some(new_users.default_group);
+        }
         if update != SignInSettingsUpdate::default() {
             aegis.update_sign_in_settings(&update).await?;
         }
         if update.require_mfa == Some(true) {
             note(
                 "sessions without a second factor end within 10 minutes, including yours; `hearth login` sets one up",
+            );
+        }
+        if update.self_registration == Some(true) {
+            note(
+                "anybody can now create an account, and sign in to every client that has no `--allowed-group`",
             );
         }
     }
@@ -73,6 +103,26 @@ pub(super) async fn run(env: &Env, command: Settings) -> Result<()> {
         ("organisation name", json_text(&settings.organisation_name)),
         ("logo", settings.has_logo.to_string()),
         ("requires mfa", settings.require_mfa.to_string()),
+        ("session lifetime", lifetime_text(settings.session_lifetime_s)),
+        (
+            "session idle timeout",
+            lifetime_text(settings.session_idle_timeout_s),
+        ),
+        ("remember me", settings.remember_me.to_string()),
+        (
+            "remember me lifetime",
+            lifetime_text(settings.remember_me_lifetime_s),
+        ),
+        (
+            "cli session lifetime",
+            lifetime_text(settings.cli_session_lifetime_s),
+        ),
+        (
+            "cli session idle timeout",
+            lifetime_text(settings.cli_session_idle_timeout_s),
+        ),
+        ("default groups", settings.default_groups.join(", ")),
+        ("self-registration", settings.self_registration.to_string()),
     ];
     env.out.show(&settings, &fields)
 }
