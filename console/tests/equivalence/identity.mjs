@@ -356,6 +356,22 @@ export const cases = [
   },
   {
     ...signIn,
+    form: 'sign-in/editSessions',
+    open: ['Change lifetimes'],
+    fields: { 'Browser lifetime': '36h', 'Browser idle timeout': '90m', 'Offer “Remember me”': true },
+    after: 'hearth iam sign-in update --session-lifetime 12h --session-idle-timeout 0 --remember-me=false',
+  },
+  {
+    ...signIn,
+    form: 'sign-in/editNewUsers',
+    before: 'hearth iam group set newcomers; hearth iam smtp set 127.0.0.1 --from id@example.test',
+    open: ['Change rules'],
+    fields: { 'Default groups': 'newcomers', 'Let anybody create an account': true },
+    after:
+      'hearth iam sign-in update --clear-default-groups --self-registration=false; hearth iam smtp delete; hearth iam group delete newcomers',
+  },
+  {
+    ...signIn,
     form: 'sign-in/UploadLogo',
     open: ['Upload logo'],
     fields: { Logo: fileOf('logo.svg', '<svg xmlns="http://www.w3.org/2000/svg"/>') },

@@ -15,6 +15,7 @@ const EVENTS: Record<string, string> = {
   'session.open': 'Sign in',
   'session.refresh-reuse': 'Reuse of a refresh token',
   'user.attribute': 'Set user attributes',
+  'user.register': 'Self-registration',
   'user.reset-link': 'Create password reset link',
   'user.sign-in-failed': 'Failed sign-in',
 };

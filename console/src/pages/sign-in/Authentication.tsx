@@ -1,16 +1,14 @@
-import { useQuery } from '@tanstack/react-query';
 import { useState } from 'react';
-import { aegis, fileBody, unwrap, type Aegis } from '../../api/client';
-import { ifMatch } from '../../api/versions';
+import { aegis, fileBody, type Aegis } from '../../api/client';
 import { Button, Card, FileField, FormDialog, Loaded, Page, Properties, Tabs } from '../../kit';
 import { cli, flag } from '../../lib/command';
 import { editCurrent, openConfirm, openForm, openSettings, yesNo, type Closable } from '../shared';
 import { Directories } from './Directories';
 import { Email } from './Email';
+import { NewUserSettings } from './NewUserSettings';
 import { Providers } from './Providers';
-
-const permission = 'iam.provider.set';
-const readSettings = () => aegis.GET('/v1/sign-in-settings');
+import { SessionSettings } from './SessionSettings';
+import { permission, readSettings, saveSettings, useSignInSettings } from './settings';
 
 export function Authentication() {
   return (
@@ -23,6 +21,8 @@ export function Authentication() {
             content: (
               <>
                 <SignInSettings />
+                <SessionSettings />
+                <NewUserSettings />
                 <Email />
               </>
             ),
@@ -46,7 +46,7 @@ const editSignIn = (current: Aegis['SignInSettings']) =>
       require_mfa: { label: 'Require a second factor of every user', kind: 'checkbox' },
     },
     cli: ({ changeFlags }) => cli('iam', 'settings', 'update', changeFlags),
-    onSubmit: ({ changes }) => aegis.PATCH('/v1/sign-in-settings', { headers: ifMatch(current), body: changes }),
+    onSubmit: ({ changes }) => saveSettings(current, changes),
   });
 
 function UploadLogo({ onClose }: Closable) {
@@ -80,7 +80,7 @@ const removeLogo = () =>
   });
 
 function SignInSettings() {
-  const query = useQuery({ queryKey: ['sign-in-settings'], queryFn: () => unwrap(readSettings()) });
+  const query = useSignInSettings();
   return (
     <Card
       title="Sign-in pages"
