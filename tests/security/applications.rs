@@ -18,7 +18,20 @@ pub(super) fn check_client_settings(platform: &Platform) -> Result<()> {
     run("client update wiki")
         .expect_failure()?
         .expect_text(&["nothing to change"])?;
+
+    run("client-scope create orders:read --audience orders --claim tenant=text:blue --required-role staff")
+        .ok()?;
+    run("client update wiki --optional-scope orders:read --allow-wildcard-redirects --redirect-uri http://wiki.lan/*")
+        .ok()?
+        .expect_text(&["orders:read", "http://wiki.lan/*"])?;
+    run("client-scope list")
+        .ok()?
+        .expect_text(&["orders:read", "staff"])?;
+    run("client-scope delete orders:read")
+        .expect_failure()?
+        .expect_text(&["wiki"])?;
     run("client delete wiki").ok()?;
+    run("client-scope delete orders:read").ok()?;
     Ok(())
 }
 

@@ -67,6 +67,12 @@ fn check_realm_import_and_export(platform: &Platform) -> Result<()> {
             "Admin=Dev/Test",
         ),
         ("iam client secret My_App", "My_App"),
+        ("iam client update My_App --default-scope profile", "keycloak"),
+        ("iam client-scope show x/roles", "realm_access.roles"),
+        (
+            "iam realm update x --issuer https://sso.example.org/realms/x",
+            "sso.example.org",
+        ),
         ("iam client create Other_App --client-credentials", "Other_App"),
     ] {
         platform.hearth(words).ok()?.expect_text(&[expected])?;

@@ -67,6 +67,8 @@ pub struct Aegis {
     /// The base URL that the current request's client should use instead of the issuer. It is set if the
     /// client addressed this node directly while the issuer URL has the IP address of another node.
     pub(crate) node_url: Option<Arc<str>>,
+    /// The realm whose path the current request came to.
+    pub(crate) realm: Option<Arc<str>>,
 }
 
 pub(crate) struct Inner {

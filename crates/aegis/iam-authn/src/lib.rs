@@ -24,16 +24,19 @@
 pub mod assertion;
 pub mod device;
 pub mod federation;
+pub mod keycloak;
 pub mod names;
 pub mod openid;
 pub mod passkey;
 pub mod password;
 pub mod pkce;
 pub mod redirect;
+mod rsa;
 mod secret;
 pub mod token;
 pub mod totp;
 pub mod trail;
+pub mod wildcard;
 mod workload;
 
 pub use secret::{Secret, SecretError, SecretHash, SecretKind};

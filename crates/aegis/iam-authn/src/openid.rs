@@ -12,16 +12,15 @@
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hearth_types::PrincipalId;
-use jsonwebtoken::jwk::Jwk;
-use jsonwebtoken::{Algorithm, EncodingKey, Header};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::assertion::ClientKey;
+pub use crate::rsa::RsaKey;
 use crate::token::{KeySet, MAX_LIFETIME_S, SigningKey, TokenError, decode_with_type, sign_with_type};
 
 /// The `typ` header of ID tokens, which must differ from that of access tokens.
-const ID_TYPE: &str = "JWT";
+pub(crate) const ID_TYPE: &str = "JWT";
 /// The `typ` header of access tokens (RFC 9068).
 const ACCESS_TYPE: &str = "at+jwt";
 /// The `typ` header of logout tokens (OpenID Connect Back-Channel Logout section 2.4).
@@ -57,18 +56,34 @@ pub struct IdClaims<'a, U> {
 }
 
 /// The session that a verified `id_token_hint` names.
-#[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct IdTokenHint {
-    iss: String,
     /// The user.
     pub sub: PrincipalId,
     /// The client's ID.
     pub aud: String,
     /// The browser session's ID.
     pub sid: String,
-    /// The value is not used. A logout token has all the other claims, so requiring this claim keeps a logout
-    /// token from parsing as a hint.
-    auth_time: u64,
+}
+
+#[derive(Deserialize)]
+struct HintClaims {
+    iss: String,
+    sub: PrincipalId,
+    aud: serde_json::Value,
+    /// Names the client if the token has several audiences.
+    azp: Option<String>,
+    sid: String,
+    at_hash: Option<String>,
+    auth_time: Option<u64>,
+}
+
+impl HintClaims {
+    /// Logout tokens and access tokens have the other claims too, but never `at_hash`. Of the two, only an
+    /// access token can have `auth_time`, and it always has `azp`.
+    const fn is_id_token(&self) -> bool {
+        self.at_hash.is_some() || (self.auth_time.is_some() && self.azp.is_none())
+    }
 }
 
 /// The claims of a logout token, without the fixed `events`.
@@ -90,45 +105,6 @@ pub struct LogoutClaims<'a> {
     pub sid: &'a str,
 }
 
-/// An RSA key for the tokens that clients verify. The cluster's own tokens are never signed with it.
-pub struct RsaKey {
-    kid: String,
-    private: EncodingKey,
-    public: ClientKey,
-    jwk: serde_json::Value,
-}
-
-impl std::fmt::Debug for RsaKey {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("RsaKey").field(&self.kid).finish()
-    }
-}
-
-impl RsaKey {
-    /// Reads a private key in PEM format.
-    #[must_use]
-    pub fn from_pem(kid: &str, pem: &[u8]) -> Option<Self> {
-        let private = EncodingKey::from_rsa_pem(pem).ok()?;
-        let public_jwk = Jwk::from_encoding_key(&private, Algorithm::RS256).ok()?;
-        let mut jwk = serde_json::to_value(public_jwk).ok()?;
-        let members = jwk.as_object_mut()?;
-        members.insert("kid".to_owned(), kid.into());
-        members.insert("use".to_owned(), "sig".into());
-        Some(Self {
-            kid: kid.to_owned(),
-            private,
-            public: ClientKey::from_jwk(&jwk)?,
-            jwk,
-        })
-    }
-
-    /// The public key as a member of a JWKS document.
-    #[must_use]
-    pub const fn jwk(&self) -> &serde_json::Value {
-        &self.jwk
-    }
-}
-
 /// The key that signs one client's ID tokens and logout tokens.
 #[derive(Clone, Copy, Debug)]
 pub enum Signer<'a> {
@@ -139,15 +115,29 @@ pub enum Signer<'a> {
 }
 
 impl Signer<'_> {
-    fn sign(self, typ: &str, claims: &impl Serialize) -> Result<String, TokenError> {
+    pub(crate) fn sign(self, typ: &str, claims: &impl Serialize) -> Result<String, TokenError> {
         match self {
             Self::Es256(key) => sign_with_type(typ, claims, key),
-            Self::Rs256(key) => {
-                let mut header = Header::new(Algorithm::RS256);
-                header.typ = Some(typ.to_owned());
-                header.kid = Some(key.kid.clone());
-                jsonwebtoken::encode(&header, claims, &key.private).map_err(|_| TokenError::Signature)
-            }
+            Self::Rs256(key) => key.sign(typ, claims),
+        }
+    }
+}
+
+/// The keys that may have signed a client's token.
+#[derive(Clone, Copy, Debug)]
+pub struct VerificationKeys<'a> {
+    /// The cluster's signing keys.
+    pub cluster: &'a KeySet,
+    /// The RSA keys.
+    pub rsa: &'a [&'a RsaKey],
+}
+
+impl VerificationKeys<'_> {
+    /// Returns the claims of a token that one of the keys has signed. `typ` is the expected header type.
+    pub(crate) fn decode<T: DeserializeOwned>(self, typ: &str, token: &str) -> Result<T, TokenError> {
+        match self.rsa.iter().find_map(|key| key.decode(token)) {
+            Some(claims) => Ok(claims),
+            None => decode_with_type(typ, token, self.cluster),
         }
     }
 }
@@ -236,21 +226,22 @@ impl ResourceClaims {
         signer.sign(ACCESS_TYPE, self)
     }
 
-    /// Returns whether the token has `azp`, which only resource tokens have. The signature is not verified.
+    /// Returns whether the token has `azp` and `chain`, as only resource tokens do. The signature is not verified.
     #[must_use]
     pub fn looks_like_resource_token(text: &str) -> bool {
-        crate::assertion::unverified_claims(text).is_some_and(|claims| claims.contains_key("azp"))
+        crate::assertion::unverified_claims(text)
+            .is_some_and(|claims| claims.contains_key("azp") && claims.contains_key("chain"))
     }
 
     /// Returns the claims if this issuer signed the token and it has not expired. Other kinds of token fail
     /// to parse because they lack `azp`.
     #[must_use]
     pub fn verify(text: &str, keys: &KeySet, rsa_keys: &[&RsaKey], issuer: &str, now_s: u64) -> Option<Self> {
-        // The token is signed either with an RSA key or with the cluster's ES256 key.
-        let claims: Self = match rsa_keys.iter().find_map(|key| key.public.decode_verified(text)) {
-            Some(claims) => claims,
-            None => decode_with_type(ACCESS_TYPE, text, keys).ok()?,
+        let keys = VerificationKeys {
+            cluster: keys,
+            rsa: rsa_keys,
         };
+        let claims: Self = keys.decode(ACCESS_TYPE, text).ok()?;
         if claims.iss != issuer || claims.exp <= now_s {
             return None;
         }
@@ -299,15 +290,23 @@ pub fn verify_hint(
     rsa_keys: &[&RsaKey],
     issuer: &str,
 ) -> Result<IdTokenHint, TokenError> {
-    // The token is signed either with an RSA key or with the cluster's ES256 key.
-    let claims: IdTokenHint = match rsa_keys.iter().find_map(|key| key.public.decode_verified(token)) {
-        Some(claims) => claims,
-        None => decode_with_type(ID_TYPE, token, keys)?,
+    let keys = VerificationKeys {
+        cluster: keys,
+        rsa: rsa_keys,
     };
+    let claims: HintClaims = keys.decode(ID_TYPE, token)?;
+    if !claims.is_id_token() {
+        return Err(TokenError::Malformed);
+    }
     if claims.iss != issuer {
         return Err(TokenError::Issuer);
     }
-    Ok(claims)
+    let only_audience = claims.aud.as_str().map(str::to_owned);
+    Ok(IdTokenHint {
+        sub: claims.sub,
+        aud: claims.azp.or(only_audience).ok_or(TokenError::Audience)?,
+        sid: claims.sid,
+    })
 }
 
 /// Verifies an app token at Unix time `now_s`.

@@ -1,8 +1,8 @@
 //! Validation and matching of OAuth redirect URIs.
 //!
 //! URIs are compared as exact strings (RFC 9700 section 4.1.3), without decoding or normalization, which
-//! rules out parser tricks. The one exception is the port of a loopback URI, because a native application is
-//! assigned its port when it starts (RFC 8252 section 7.3).
+//! rules out parser tricks. One exception is the port of a loopback URI, because a native application is
+//! assigned its port when it starts (RFC 8252 section 7.3). The other is a [wildcard](crate::wildcard).
 
 use std::net::IpAddr;
 
@@ -51,6 +51,9 @@ pub enum RedirectError {
     /// The URI contains parts that different parsers interpret differently.
     #[error("`{0}` must not have a fragment, a user name, a wildcard or dot segments")]
     Ambiguous(String),
+    /// A wildcard that could match another host or port, or that is in the query.
+    #[error("`{0}` must have its wildcard at the end of a path, as in https://app.example/*")]
+    Wildcard(String),
 }
 
 /// Returns the host of an HTTP(S) URI, without the port.
@@ -151,6 +154,9 @@ fn split_loopback_uri(uri: &str) -> Option<(&str, &str)> {
 /// Returns whether the redirect URI of a request matches a registered one.
 #[must_use]
 pub fn matches(registered: &str, requested: &str) -> bool {
+    if let Some(prefix) = crate::wildcard::prefix(registered) {
+        return crate::wildcard::matches(prefix, requested);
+    }
     if registered == requested {
         return true;
     }
@@ -182,8 +188,22 @@ pub fn decode(text: &str) -> Option<String> {
 /// Returns `uri` with `parameters` appended to its query string.
 #[must_use]
 pub fn with_parameters(uri: &str, parameters: &[(&str, &str)]) -> String {
+    match uri.split_once('#') {
+        Some((location, fragment)) => format!("{}#{fragment}", append(location, '?', parameters)),
+        None => append(uri, '?', parameters),
+    }
+}
+
+/// Returns `uri` with `parameters` appended to its fragment.
+#[must_use]
+pub fn with_fragment(uri: &str, parameters: &[(&str, &str)]) -> String {
+    append(uri, '#', parameters)
+}
+
+/// Appends `parameters` to the last part of `uri`, which begins with `delimiter` if it exists.
+fn append(uri: &str, delimiter: char, parameters: &[(&str, &str)]) -> String {
     let mut out = uri.to_owned();
-    let mut separator = if uri.contains('?') { '&' } else { '?' };
+    let mut separator = if uri.contains(delimiter) { '&' } else { delimiter };
     for (name, value) in parameters {
         out.push(separator);
         out.push_str(name);

@@ -45,6 +45,7 @@ mod http_applications;
 mod http_audit;
 mod http_authorization;
 mod http_client;
+mod http_client_scopes;
 mod http_keys;
 mod http_oauth_clients;
 mod http_trust;

@@ -74,6 +74,31 @@ pub struct ProfileRecord {
     /// The time of the last change in Unix milliseconds, once SCIM has written the user or group.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub modified_ms: Option<u64>,
+    /// What an imported group stands for in its realm.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub realm_group: Option<Box<RealmGroup>>,
+}
+
+/// The origin of a group that was imported from a Keycloak realm. Tokens use these names and not the group's
+/// own, which ignores case and must be unique in the whole cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RealmGroup {
+    /// The realm's name.
+    pub realm: String,
+    /// What the group stands for.
+    pub kind: RealmGroupKind,
+}
+
+/// What a group stands for in a realm.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RealmGroupKind {
+    /// The members are the realm's users.
+    Users,
+    /// A group, such as `dev` with the path `/staff/dev`.
+    Group { path: String, name: String },
+    /// A role of the client with this ID, or of the realm.
+    Role { client: Option<String>, name: String },
 }
 
 /// The cluster's sign-in settings.

@@ -12,7 +12,9 @@ use iam_authz::{Cap, Condition, Node, PrincipalKind, RoleRef, Subject};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-pub use crate::profiles::{ProfileRecord, SIGN_IN_SETTINGS_KEY, SignInSettingsRecord, profile_key};
+pub use crate::profiles::{
+    ProfileRecord, RealmGroup, RealmGroupKind, SIGN_IN_SETTINGS_KEY, SignInSettingsRecord, profile_key,
+};
 
 /// The prefix of all records in the snapshot.
 pub const PUBLIC_PREFIX: &str = "/aegis/v1/public/";

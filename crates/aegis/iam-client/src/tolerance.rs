@@ -16,6 +16,8 @@ pub const TOLERANCE: Tolerance = Tolerance {
     // request has the part at the same pointer. With `body`, the part is the request's whole body.
     write_backs: &[
         WriteBack::field("/v1/applications/{application}", "/resources"),
+        WriteBack::field("/v1/client-scopes/{scope}", "/claims"),
+        WriteBack::field("/v1/clients/{client}", "/protocol"),
         WriteBack::field("/v1/clients/{client}", "/settings"),
         WriteBack::body("/v1/clients/{client}/public-keys", ""),
         WriteBack::body("/v1/directories/{directory}", "/settings"),

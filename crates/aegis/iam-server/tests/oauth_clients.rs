@@ -107,6 +107,9 @@ async fn new_clients_get_rs256_and_older_ones_keep_es256_and_pkce() {
         ..Commit::default()
     };
     memory_store(&server).commit(delete_options).await.unwrap();
+    // In every release, a write to a client is also a change of the policy.
+    let root = server.sign_in("root").await;
+    server.create_project(&root, "later").await;
     let token = wiki.sign_in(&server, &mut browser).await.str("/id_token");
     assert_eq!(jwt_header(&token)["alg"], "ES256");
     assert_eq!(

@@ -24,7 +24,7 @@ const SOURCES: [&str; 7] = [
 
 /// Types for which the decoder cannot tolerate unknown fields or variants, each with the reason why that is
 /// harmless. For example, a client never has to decode a request.
-const OPAQUE_TYPES: [(&str, &str); 10] = [
+const OPAQUE_TYPES: [(&str, &str); 11] = [
     ("Action", "the installer is strict"),
     ("Instruction", "the installer is strict"),
     ("Call", "a request"),
@@ -34,6 +34,7 @@ const OPAQUE_TYPES: [(&str, &str); 10] = [
     ("VmConfig", "a request"),
     ("VolumeConfig", "a request"),
     ("Event", "the stream skips an event of an unknown kind"),
+    ("RealmGroupKind", "stored"),
     ("TokenSource", "stored"),
 ];
 

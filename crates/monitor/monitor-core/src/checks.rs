@@ -129,6 +129,7 @@ checks! {
     DS_PENDING "dns-ds-pending" Warning;
     XDP_UNAVAILABLE "dns-xdp-unavailable" Warning;
     DIRECTORY_UNREACHABLE "directory-unreachable" Warning;
+    REALM_IMPORT_OUTDATED "realm-import-outdated" Warning;
     NOTIFICATION_FAILED "notification-failed" Warning;
     CHECK_FAILED "check-failed" Warning;
     API_UNREACHABLE "api-unreachable" Critical;

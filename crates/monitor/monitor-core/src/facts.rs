@@ -106,6 +106,8 @@ pub struct NodeFacts {
     /// The LDAP directories that this node's Aegis cannot use, each with the reason. Absent unless Aegis
     /// responded.
     pub failing_directories: Option<Vec<(String, String)>>,
+    /// The OAuth clients that need a new import, as pairs of realm and client ID.
+    pub outdated_clients: Vec<(String, String)>,
     /// The notification targets whose last delivery failed, each with the reason.
     pub failing_targets: Vec<(String, String)>,
     /// Disk sync latencies of the node's Chainfire members and FlareDB stores.

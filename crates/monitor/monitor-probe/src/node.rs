@@ -215,15 +215,24 @@ impl Probe {
     }
 
     async fn add_optional_reports(&self, facts: &mut NodeFacts, ready: &[&Process]) {
-        let (deleted_projects_with_resources, failing_directories, dns, failing_targets, feature_level) = tokio::join!(
+        let (
+            deleted_projects_with_resources,
+            failing_directories,
+            outdated_clients,
+            dns,
+            failing_targets,
+            feature_level,
+        ) = tokio::join!(
             self.optional_report(ready, "aegis", "/internal/stranded"),
             self.optional_report(ready, "aegis", "/internal/directories"),
+            self.optional_report(ready, "aegis", "/internal/outdated-clients"),
             self.optional_report(ready, "flashdns", SERVICE_FACTS_PATH),
             self.optional_report(ready, "monitor", crate::paths::FAILING_TARGETS),
             self.optional_report(ready, "aegis", "/v1/feature-level"),
         );
         facts.stranded = deleted_projects_with_resources.unwrap_or_default();
         facts.failing_directories = failing_directories;
+        facts.outdated_clients = outdated_clients.unwrap_or_default();
         let flashdns = facts
             .processes
             .iter_mut()

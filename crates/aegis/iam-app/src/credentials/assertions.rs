@@ -156,17 +156,28 @@ impl Aegis {
         keys: &[String],
         assertion: &str,
     ) -> Result<bool, StoreError> {
+        let other_audiences = Vec::new();
+        self.accepts_assertion_for(client, keys, assertion, other_audiences)
+            .await
+    }
+
+    /// Like [`Self::accepts_assertion`], and also accepts an assertion that is addressed to one of `urls`.
+    pub(crate) async fn accepts_assertion_for(
+        &self,
+        client: &str,
+        keys: &[String],
+        assertion: &str,
+        mut urls: Vec<String>,
+    ) -> Result<bool, StoreError> {
         let keys: Vec<_> = keys
             .iter()
             .filter_map(|key| ClientKey::from_pem(key).ok())
             .collect();
         // The assertion may be addressed to the issuer itself (the empty path) or to one of these endpoints.
         let paths = ["", "/oauth2/token", "/oauth2/revoke", "/oauth2/introspect"];
-        let urls: Vec<String> = self
-            .accepted_issuers()
-            .iter()
-            .flat_map(|issuer| paths.map(|path| format!("{issuer}{path}")))
-            .collect();
+        for issuer in self.accepted_issuers() {
+            urls.extend(paths.map(|path| format!("{issuer}{path}")));
+        }
         let audiences: Vec<&str> = urls.iter().map(String::as_str).collect();
         let verified = match verify(assertion, &keys, client, &audiences, now_s()) {
             Ok(verified) => verified,

@@ -12,7 +12,8 @@ use hearth_service::error::ApiError;
 use crate::aegis::Aegis;
 
 /// Paths that any origin may read.
-const PUBLIC_PATHS: [&str; 3] = [
+const PUBLIC_PATHS: [&str; 4] = [
+    super::realms::DESCRIPTION_PATH,
     "/.well-known/openid-configuration",
     "/.well-known/oauth-authorization-server",
     "/jwks.json",

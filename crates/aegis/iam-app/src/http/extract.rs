@@ -11,6 +11,7 @@ use hearth_service::error::ApiError;
 use hearth_service::server::RequestId;
 use iam_client::Authorizer;
 
+use super::realms::RealmName;
 use crate::aegis::Aegis;
 use crate::caller::{Caller, Origin};
 use crate::mutate::WithRevision;
@@ -34,9 +35,13 @@ impl FromRequestParts<Self> for Aegis {
         if parts.headers.contains_key(header::IF_MATCH) {
             aegis.catch_up().await?;
         }
-        match host(parts) {
-            Some(host) => Ok(aegis.for_host(host)),
-            None => Ok(aegis.clone()),
+        let aegis = match host(parts) {
+            Some(host) => aegis.for_host(host),
+            None => aegis.clone(),
+        };
+        match parts.extensions.get::<RealmName>() {
+            Some(RealmName(name)) => Ok(aegis.in_realm(Some(name))),
+            None => Ok(aegis),
         }
     }
 }

@@ -9,6 +9,7 @@ use utoipa::ToSchema;
 
 use super::oauth::{Credentials, FormCredentials, OAuthErrorResponse, no_store};
 use crate::aegis::Aegis;
+use crate::caller::Caller;
 use crate::openid::claims::UserInfo;
 use crate::openid::grant_error::GrantError;
 use crate::openid::introspection::Introspection;
@@ -38,7 +39,12 @@ fn bearer_token(authorization: &header::HeaderValue) -> Option<&str> {
 
 /// Responds with the claims of the token's user. The token must be in the header or in the form, but not in
 /// both (RFC 6750 section 2).
-async fn user_info_response(aegis: &Aegis, headers: &HeaderMap, form_token: Option<&str>) -> Response {
+async fn user_info_response(
+    aegis: &Aegis,
+    caller: &Caller,
+    headers: &HeaderMap,
+    form_token: Option<&str>,
+) -> Response {
     let mut authorization_headers = headers.get_all(header::AUTHORIZATION).iter();
     let first_header = authorization_headers.next();
     let has_second_header = authorization_headers.next().is_some();
@@ -51,7 +57,7 @@ async fn user_info_response(aegis: &Aegis, headers: &HeaderMap, form_token: Opti
     let Some(token) = token else {
         return bearer_error_response(GrantError::Invalid);
     };
-    match aegis.user_info(token).await {
+    match aegis.user_info(token, caller).await {
         Ok(user_info) => no_store(Json(user_info).into_response()),
         Err(error) => bearer_error_response(error),
     }
@@ -65,8 +71,8 @@ async fn user_info_response(aegis: &Aegis, headers: &HeaderMap, form_token: Opti
         (status = 200, description = "The user's claims", body = UserInfo),
         (status = 401, description = "The token is not a valid access token of an OAuth client"),
     ))]
-pub(super) async fn user_info(aegis: Aegis, headers: HeaderMap) -> Response {
-    user_info_response(&aegis, &headers, None).await
+pub(super) async fn user_info(aegis: Aegis, caller: Caller, headers: HeaderMap) -> Response {
+    user_info_response(&aegis, &caller, &headers, None).await
 }
 
 /// An access token in a form.
@@ -87,11 +93,12 @@ pub(super) struct UserInfoForm {
     ))]
 pub(super) async fn user_info_form(
     aegis: Aegis,
+    caller: Caller,
     headers: HeaderMap,
     form: Result<Form<UserInfoForm>, ApiError>,
 ) -> Response {
     let form_token = form.ok().map(|form| form.0.access_token);
-    user_info_response(&aegis, &headers, form_token.as_deref()).await
+    user_info_response(&aegis, &caller, &headers, form_token.as_deref()).await
 }
 
 /// A token introspection request (RFC 7662 section 2.1).

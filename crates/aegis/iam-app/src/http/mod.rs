@@ -10,6 +10,7 @@ pub mod forward_auth;
 mod introspection;
 pub mod oauth;
 pub mod pages;
+pub mod realms;
 pub mod return_to;
 
 use axum::{Router, middleware};
@@ -50,12 +51,16 @@ pub fn grpc(aegis: &Aegis) -> Router {
     )
 }
 
-/// Adds the middleware that applies to every request: branding and CORS.
+/// Adds the middleware that applies to every request: branding, CORS and the paths of realms.
 pub fn with_layers(router: Router, aegis: Aegis) -> Router {
-    router
+    let router = router
         .layer(middleware::map_response_with_state(
             aegis.clone(),
             branding::apply,
         ))
-        .layer(middleware::from_fn_with_state(aegis, cors::handle))
+        .layer(middleware::from_fn_with_state(aegis, cors::handle));
+    // A router's own layers run after it has chosen a route, so the rewriting needs an outer router.
+    Router::new()
+        .fallback_service(router)
+        .layer(middleware::map_request(realms::rewrite))
 }

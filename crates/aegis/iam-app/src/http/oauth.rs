@@ -13,7 +13,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hearth_api::{Form, Json};
 use hearth_service::error::{ApiError, ErrorKind, http_status};
-use iam_authn::assertion::{ALGORITHMS, ASSERTION_TYPE, claimed_client};
+use iam_authn::assertion::{ALGORITHMS, ASSERTION_TYPE, claimed_client, unverified_claims};
 use iam_authn::redirect::decode;
 use iam_authn::{Secret, SecretKind, pkce};
 use iam_client::CLI_CLIENT;
@@ -21,7 +21,7 @@ use iam_client::wire::{
     ACCESS_TOKEN_TYPE, DEVICE_GRANT, DeviceAuthorization, EXCHANGE_GRANT, JWT_TOKEN_TYPE, OAuthError,
     RevokeRequest, SIGN_IN_TOO_OLD, TokenRequest, TokenResponse,
 };
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::aegis::Aegis;
@@ -29,6 +29,7 @@ use crate::caller::Caller;
 use crate::openid::clients::{Client, ClientProof};
 use crate::openid::device::DeviceError;
 use crate::openid::grant_error::GrantError;
+use crate::openid::issuance::ClientTokenRequest;
 use crate::openid::scopes::SCOPES;
 use crate::sessions::exchange::TokenExchangeRequest;
 use crate::sessions::tokens::SessionError;
@@ -105,6 +106,8 @@ impl From<GrantError> for OAuthErrorResponse {
         match error {
             GrantError::Invalid | GrantError::OtherClient => bad_request("invalid_grant", error),
             GrantError::Unauthorized => bad_request("unauthorized_client", error),
+            GrantError::Scope => bad_request("invalid_scope", error),
+            GrantError::Offline => bad_request("not_allowed", error),
             GrantError::Target => bad_request("invalid_target", error),
             GrantError::NotRevocable => bad_request("unsupported_token_type", error),
             GrantError::Client => Self {
@@ -219,6 +222,11 @@ impl Credentials {
         !is_account && (self.secret.is_some() || self.assertion.is_some())
     }
 
+    /// Returns whether the request names the Hearth CLI, which a realm does not know.
+    fn is_cli(&self, aegis: &Aegis) -> bool {
+        self.id == CLI_CLIENT && aegis.realm_name().is_none()
+    }
+
     fn proof(&self) -> ClientProof<'_> {
         let secret = self.secret.as_deref().filter(|secret| !secret.is_empty());
         match (&self.assertion, secret) {
@@ -277,7 +285,7 @@ pub fn server_metadata(issuer: &str) -> serde_json::Value {
             "authorization_code", "refresh_token", "client_credentials", DEVICE_GRANT, EXCHANGE_GRANT
         ],
         "response_types_supported": ["code"],
-        "response_modes_supported": ["query", "form_post"],
+        "response_modes_supported": ["query", "fragment", "form_post"],
         // The number of authentication factors.
         "acr_values_supported": ["1", "2"],
         "backchannel_logout_supported": true,
@@ -302,14 +310,22 @@ pub fn server_metadata(issuer: &str) -> serde_json::Value {
     })
 }
 
+/// Returns the discovery document of the cluster, or of the realm that the request came to.
+async fn discovery_document(aegis: &Aegis) -> Result<Json<serde_json::Value>, ApiError> {
+    if let Some(realm) = aegis.current_realm().await? {
+        return super::realms::metadata(aegis, &realm).await.map(Json);
+    }
+    // The endpoints may be at a node's own address (`base_url`), but `issuer` must be the one in tokens.
+    Ok(Json(aegis.with_issuer(server_metadata(aegis.base_url()))))
+}
+
 /// Get OpenID Connect metadata
 ///
 /// The discovery document (OpenID Connect Discovery 1.0).
 #[utoipa::path(get, path = "/.well-known/openid-configuration", tag = "oauth",
     responses((status = 200, description = "The metadata", body = serde_json::Value)))]
-pub(super) async fn discovery(aegis: Aegis) -> Json<serde_json::Value> {
-    // The endpoints may be at a node's own address (`base_url`), but `issuer` must be the one in tokens.
-    Json(aegis.with_issuer(server_metadata(aegis.base_url())))
+pub(super) async fn discovery(aegis: Aegis) -> Result<Json<serde_json::Value>, ApiError> {
+    discovery_document(&aegis).await
 }
 
 /// Get OAuth server metadata
@@ -317,8 +333,8 @@ pub(super) async fn discovery(aegis: Aegis) -> Json<serde_json::Value> {
 /// The discovery document at the location of RFC 8414.
 #[utoipa::path(get, path = "/.well-known/oauth-authorization-server", tag = "oauth",
     responses((status = 200, description = "The metadata", body = serde_json::Value)))]
-pub(super) async fn metadata(aegis: Aegis) -> Json<serde_json::Value> {
-    Json(aegis.with_issuer(server_metadata(aegis.base_url())))
+pub(super) async fn metadata(aegis: Aegis) -> Result<Json<serde_json::Value>, ApiError> {
+    discovery_document(&aegis).await
 }
 
 /// Get token signing keys
@@ -326,8 +342,11 @@ pub(super) async fn metadata(aegis: Aegis) -> Json<serde_json::Value> {
 /// The public keys that verify tokens, as a JWK set (RFC 7517).
 #[utoipa::path(get, path = "/jwks.json", tag = "oauth",
     responses((status = 200, description = "The key set", body = serde_json::Value)))]
-pub(super) async fn jwks(aegis: Aegis) -> Json<serde_json::Value> {
-    Json(aegis.jwks().await)
+pub(super) async fn jwks(aegis: Aegis) -> Result<Json<serde_json::Value>, ApiError> {
+    Ok(Json(match aegis.current_realm().await? {
+        Some(realm) => aegis.realm_jwks(&realm).await?,
+        None => aegis.jwks().await,
+    }))
 }
 
 /// A device authorization request (RFC 8628 section 3.1).
@@ -373,7 +392,7 @@ pub(super) async fn device_authorization(
         assertion_type: form.client_assertion_type.as_deref(),
     };
     let credentials = Credentials::read(&headers, &form_credentials)?;
-    let authorization = if credentials.id == CLI_CLIENT {
+    let authorization = if credentials.is_cli(&aegis) {
         aegis.device_begin(form.max_age, caller.origin).await?
     } else {
         let client = credentials.authenticate(&aegis).await?;
@@ -412,6 +431,8 @@ pub(super) async fn token(
     let audience = form.audience.as_deref();
     let missing_field =
         |field: &str| bad_request("invalid_request", format!("this grant type requires `{field}`"));
+    // A realm issues no tokens for the cluster.
+    let is_realm = aegis.realm_name().is_some();
     let tokens = match form.grant_type.as_str() {
         "authorization_code" => {
             let client = credentials.authenticate(&aegis).await?;
@@ -428,7 +449,7 @@ pub(super) async fn token(
                 .device_code
                 .as_deref()
                 .ok_or_else(|| missing_field("device_code"))?;
-            if credentials.id == CLI_CLIENT {
+            if credentials.is_cli(&aegis) {
                 aegis.device_poll(code, &credentials.id, &caller).await?
             } else {
                 let client = credentials.authenticate(&aegis).await?;
@@ -442,18 +463,23 @@ pub(super) async fn token(
                 .ok_or_else(|| missing_field("refresh_token"))?;
             // A session of the cluster itself, such as the CLI's, has no client to authenticate.
             let is_oauth_client_token = Secret::parse(SecretKind::AppRefresh, token).is_ok();
-            if is_oauth_client_token {
+            if is_oauth_client_token || is_realm {
                 let client = credentials.authenticate(&aegis).await?;
-                aegis.refresh_client_tokens(&client, token, &caller).await?
+                aegis
+                    .refresh_client_tokens(&client, token, form.scope.as_deref(), &caller)
+                    .await?
             } else {
                 aegis.refresh(token, audience, &caller).await?
             }
         }
-        "client_credentials" if credentials.is_confidential_client(&aegis) => {
+        "client_credentials" if is_realm || credentials.is_confidential_client(&aegis) => {
             let client = credentials.authenticate_confidential(&aegis).await?;
             // An OAuth client may name the target with `audience` or with `resource` (RFC 8707).
-            let target = audience.or(form.resource.as_deref());
-            aegis.client_token(&client, target).await?
+            let request = ClientTokenRequest {
+                audience: audience.or(form.resource.as_deref()),
+                scope: form.scope.as_deref().unwrap_or_default(),
+            };
+            aegis.client_token(&client, request, &caller).await?
         }
         // Otherwise, the client ID names a service account.
         "client_credentials" => {
@@ -466,7 +492,7 @@ pub(super) async fn token(
                 return Err(missing_field("client_secret"));
             }
         }
-        EXCHANGE_GRANT => exchange(&aegis, &form, &caller).await?,
+        EXCHANGE_GRANT if !is_realm => exchange(&aegis, &form, &caller).await?,
         _ => {
             return Err(bad_request(
                 "unsupported_grant_type",
@@ -474,7 +500,38 @@ pub(super) async fn token(
             ));
         }
     };
+    if is_realm {
+        return Ok(no_store(Json(RealmTokenResponse::new(tokens)).into_response()));
+    }
     Ok(no_store(Json(tokens).into_response()))
+}
+
+/// A token response with the further members that Keycloak's libraries read.
+#[derive(Serialize)]
+struct RealmTokenResponse {
+    #[serde(flatten)]
+    tokens: TokenResponse,
+    /// 0 says that the refresh token's expiry is not known.
+    refresh_expires_in: u64,
+    #[serde(rename = "not-before-policy")]
+    not_before_policy: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    session_state: Option<serde_json::Value>,
+}
+
+impl RealmTokenResponse {
+    fn new(tokens: TokenResponse) -> Self {
+        let has_session = tokens.refresh_token.is_some();
+        let claims = has_session
+            .then(|| unverified_claims(&tokens.access_token))
+            .flatten();
+        Self {
+            session_state: claims.and_then(|mut claims| claims.remove("sid")),
+            tokens,
+            refresh_expires_in: 0,
+            not_before_policy: 0,
+        }
+    }
 }
 
 /// Handles token exchange (RFC 8693). The subject token is either an access token of this cluster, or a JWT

@@ -31,6 +31,7 @@ use crate::state::signing_keys::new_key;
 use crate::store::openid_records::{
     BROWSERS, CHAINS, CLIENT_DEVICES, CLIENT_OPTIONS, CLIENTS, CODES, ClientRecord, PENDING_MFA_BROWSERS,
 };
+use crate::store::realm_records::{CLIENT_SCOPES, REALMS, RealmRecord};
 use crate::store::records::{
     ACCOUNT_KEYS, ACCOUNT_SECRETS, AUDIT_HEAD_KEY, BOOTSTRAP_KEY, BootstrapRecord, DEVICES, FACTORS,
     PASSKEYS, PASSWORDS, ROOT_KEY, RootRecord, SESSIONS, USER_CODES, VERSION,
@@ -47,7 +48,7 @@ use crate::trust::certificate_grants::GRANTS;
 
 /// Key prefixes of the records that define identities and permissions, which the revocation snapshot
 /// contains. Any new prefix for such records must be added here.
-const SNAPSHOT_PREFIXES: [&str; 20] = [
+const SNAPSHOT_PREFIXES: [&str; 22] = [
     USER_DATA,
     PUBLIC_PREFIX,
     GRANTS,
@@ -66,6 +67,8 @@ const SNAPSHOT_PREFIXES: [&str; 20] = [
     ACCOUNT_KEYS,
     CLIENTS,
     CLIENT_OPTIONS,
+    CLIENT_SCOPES,
+    REALMS,
     PROVIDERS,
     LINKS,
 ];
@@ -427,6 +430,14 @@ impl Aegis {
                 ..stored.read()?
             };
             records.insert(stored.key, json!(client));
+        }
+        for stored in self.store().list(REALMS).await? {
+            let realm = RealmRecord {
+                keys: Vec::new(),
+                keys_deleted: true,
+                ..stored.read()?
+            };
+            records.insert(stored.key, json!(realm));
         }
         if let Some(stored) = self.store().get(BOOTSTRAP_KEY).await? {
             let used = BootstrapRecord {

@@ -101,6 +101,7 @@ impl Aegis {
             issuer: None,
             address: None,
             node_url: None,
+            realm: None,
             inner: SyncArc::new(Inner {
                 archive: Archive::new(store.clone(), settings.audit_database.clone()),
                 services: Services::default(),

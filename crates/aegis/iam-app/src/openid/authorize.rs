@@ -20,7 +20,7 @@ use crate::aegis::Aegis;
 use crate::caller::Caller;
 use crate::crypto::random_bytes;
 use crate::sessions::browser::Browser;
-use crate::store::openid_records::{ClientRecord, CodeRecord, ConsentsRecord, code_key, consents_key};
+use crate::store::openid_records::{ClientRecord, CodeRecord, ConsentsRecord, Grant, code_key, consents_key};
 use crate::store::records::VERSION;
 use crate::store::{ABSENT_REVISION, Commit, StoreError};
 use crate::time::duration_ms;
@@ -35,6 +35,11 @@ const MAX_CONSENT_ATTEMPTS: u32 = 4;
 /// that client has to ask the user again.
 const MAX_CONSENTS: usize = 1000;
 
+/// The parameter of an authorization request that names the realm whose endpoint it came to.
+pub(crate) const REALM_PARAMETER: &str = "hearth_realm";
+/// A user who gives consent within this time after signing in counts as having signed in for the request.
+const CONSENT_AFTER_SIGN_IN_S: u64 = 300;
+
 /// An authorization request. Unknown parameters are ignored; repeated ones are rejected.
 #[derive(Clone, Debug, Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
@@ -46,7 +51,7 @@ pub struct AuthorizationRequest {
     pub redirect_uri: String,
     /// Must be `code`.
     pub response_type: String,
-    /// Space-separated: `openid`, `profile`, `email`, `groups`, `offline_access`. Without `openid` there is no ID token.
+    /// Space-separated: `openid`, `profile`, `email`, `groups`, `offline_access` and client scopes. Without `openid` there is no ID token.
     pub scope: String,
     /// Returned unchanged. At most 2048 bytes.
     pub state: Option<String>,
@@ -60,7 +65,7 @@ pub struct AuthorizationRequest {
     pub prompt: Option<String>,
     /// Maximum seconds since the user last signed in.
     pub max_age: Option<u64>,
-    /// `query` (the default) or `form_post`.
+    /// `query` (the default), `form_post`, or `fragment` if the client allows it.
     pub response_mode: Option<String>,
     /// Fills in the username.
     pub login_hint: Option<String>,
@@ -72,6 +77,8 @@ pub struct AuthorizationRequest {
     pub request: Option<String>,
     /// Not supported.
     pub request_uri: Option<String>,
+    /// The realm, which its own endpoint `/realms/NAME/protocol/openid-connect/auth` adds.
+    pub hearth_realm: Option<String>,
 }
 
 /// What the browser must do next in an authorization request.
@@ -117,6 +124,18 @@ pub enum AuthorizationStage {
     ConsentDenied,
 }
 
+/// Returns whether the user has authenticated for this request, and not earlier in the session.
+fn has_signed_in_for_request(browser: &Browser, stage: AuthorizationStage) -> bool {
+    match stage {
+        AuthorizationStage::SignedIn => true,
+        // The consent form does not say what came before it.
+        AuthorizationStage::ConsentGiven => {
+            now_s().saturating_sub(browser.proof.at_s) <= CONSENT_AFTER_SIGN_IN_S
+        }
+        _ => false,
+    }
+}
+
 /// The `error` and `error_description` of an error response to the client (RFC 6749 section 4.1.2.1).
 struct AuthorizationError {
     code: &'static str,
@@ -147,6 +166,12 @@ impl ResolvedRequest<'_> {
     fn posts_response(&self) -> bool {
         self.request.response_mode.as_deref() == Some("form_post")
             && origin_of(&self.request.redirect_uri).is_some()
+    }
+
+    /// Returns whether the response is in the fragment of the redirect URI.
+    fn responds_in_fragment(&self) -> bool {
+        self.request.response_mode.as_deref() == Some("fragment")
+            && self.client.tokens.protocol.browser.allow_fragment_response
     }
 
     /// Returns whether the client accepts the browser's existing sign-in, or demands a new one.
@@ -218,10 +243,10 @@ impl ResolvedRequest<'_> {
             ));
         }
         let is_query_mode = matches!(request.response_mode.as_deref(), None | Some("query"));
-        if !is_query_mode && !self.posts_response() {
+        if !is_query_mode && !self.posts_response() && !self.responds_in_fragment() {
             return Err(AuthorizationError::new(
                 "invalid_request",
-                "the response_mode must be `query`, or `form_post` with an http(s) redirect URI",
+                "the response_mode must be `query`, `form_post` with an http(s) redirect URI, or `fragment` if the client allows it",
             ));
         }
 
@@ -267,7 +292,12 @@ impl ResolvedRequest<'_> {
                     .collect(),
             };
         }
-        AuthorizationOutcome::Redirect(redirect::with_parameters(&self.request.redirect_uri, &parameters))
+        let uri = &self.request.redirect_uri;
+        AuthorizationOutcome::Redirect(if self.responds_in_fragment() {
+            redirect::with_fragment(uri, &parameters)
+        } else {
+            redirect::with_parameters(uri, &parameters)
+        })
     }
 
     fn respond_with_error(&self, issuer: &str, failure: &AuthorizationError) -> AuthorizationOutcome {
@@ -287,11 +317,9 @@ impl Aegis {
             ApiError::new(ErrorKind::InvalidArgument, message)
                 .hint("the application's administrator can check its settings with `hearth iam client show`")
         };
-        // `load_client` also finds a client by its name, but the protocol accepts only the `client_id`.
         let client = self
-            .load_client(&request.client_id)
+            .find_protocol_client(&request.client_id)
             .await?
-            .filter(|client| client.id() == request.client_id)
             .ok_or_else(|| invalid_request("the application that sent you here is not registered"))?;
         let uris = &client.record.redirect_uris;
         // A client that protects an application behind a reverse proxy (forward auth) has an implicit
@@ -324,12 +352,29 @@ impl Aegis {
         stage: AuthorizationStage,
         caller: &Caller,
     ) -> Result<AuthorizationOutcome, ApiError> {
+        // The sign-in and consent pages are outside the realm's path, so the request names the realm.
+        let aegis = self.in_realm(request.hearth_realm.as_deref());
+        aegis.advance_authorization(request, browser, stage, caller).await
+    }
+
+    async fn advance_authorization(
+        &self,
+        request: &AuthorizationRequest,
+        browser: Option<&Browser>,
+        stage: AuthorizationStage,
+        caller: &Caller,
+    ) -> Result<AuthorizationOutcome, ApiError> {
         let resolved = self.resolve_authorization_request(request).await?;
-        let issuer = self.issuer();
+        let issuer = &self.issuer_for(&resolved.client);
         let challenge = match resolved.check() {
             Ok(challenge) => challenge,
             Err(failure) => return Ok(resolved.respond_with_error(issuer, &failure)),
         };
+        if !self.accepts_scopes(&resolved.client, &request.scope) {
+            let failure =
+                AuthorizationError::new("invalid_scope", "the client does not have one of these scopes");
+            return Ok(resolved.respond_with_error(issuer, &failure));
+        }
         if stage == AuthorizationStage::ConsentDenied {
             return Ok(resolved.respond_with_error(
                 issuer,
@@ -387,9 +432,9 @@ impl Aegis {
         // The user must have consented to the scopes. A first-party client needs no consent.
         let scopes = client.scopes(&request.scope);
         let has_consent =
-            client.options.first_party || self.has_consented(browser, &client.record, scopes).await?;
+            client.options.first_party || self.has_consented(browser, &client.record, &scopes).await?;
         if stage == AuthorizationStage::ConsentGiven {
-            self.store_consent(browser, &client.record, scopes, caller)
+            self.store_consent(browser, &client.record, &scopes, caller)
                 .await?;
         } else if !has_consent || resolved.has_prompt("consent") {
             return Ok(if forbids_pages {
@@ -405,25 +450,28 @@ impl Aegis {
                 }
             });
         }
-        let code = self
-            .issue_authorization_code(&resolved, browser, challenge, scopes)
-            .await?;
-        Ok(resolved.respond(issuer, &[("code", &code)]))
+        let mut grant = browser.grant(client, scopes.to_string());
+        grant.reuses_session = client.realm.is_some() && !has_signed_in_for_request(browser, stage);
+        let code = self.issue_authorization_code(&resolved, grant, challenge).await?;
+        let mut response = vec![("code", code.as_str())];
+        if client.tokens.protocol.browser.silent_sign_in {
+            response.push(("session_state", browser.handle()));
+        }
+        Ok(resolved.respond(issuer, &response))
     }
 
     async fn issue_authorization_code(
         &self,
         resolved: &ResolvedRequest<'_>,
-        browser: &Browser,
+        grant: Grant,
         challenge: &str,
-        scopes: Scopes,
     ) -> Result<String, ApiError> {
         let handle = Uuid::now_v7().to_string();
         let code = Secret::new(SecretKind::AuthorizationCode, &handle, &random_bytes()?);
         let record = CodeRecord {
             v: VERSION,
             code: code.hash(),
-            grant: browser.grant(&resolved.client, scopes.to_string()),
+            grant,
             redirect_uri: resolved.request.redirect_uri.clone(),
             challenge: challenge.to_owned(),
             nonce: resolved.request.nonce.clone(),
@@ -441,7 +489,7 @@ impl Aegis {
         &self,
         browser: &Browser,
         client: &ClientRecord,
-        scopes: Scopes,
+        scopes: &Scopes,
     ) -> Result<bool, ApiError> {
         let Some(stored) = self.store().get(&consents_key(browser.principal)).await? else {
             return Ok(false);
@@ -455,7 +503,7 @@ impl Aegis {
         &self,
         browser: &Browser,
         client: &ClientRecord,
-        scopes: Scopes,
+        scopes: &Scopes,
         caller: &Caller,
     ) -> Result<(), ApiError> {
         let key = consents_key(browser.principal);

@@ -224,7 +224,7 @@ impl Aegis {
             jti: Uuid::now_v7().to_string(),
             sid: &record.grant.browser,
         };
-        self.sign_for_client(client, |signer| sign_logout(&claims, signer))
+        self.sign_for_client(client, &record.issuer, |signer| sign_logout(&claims, signer))
             .await
     }
 

@@ -38,7 +38,7 @@ pub struct UserInfo {
 }
 
 impl UserInfo {
-    pub(super) fn of(snapshot: &Snapshot, user: PrincipalId, scopes: Scopes) -> Self {
+    pub(super) fn of(snapshot: &Snapshot, user: PrincipalId, scopes: &Scopes) -> Self {
         let mut info = Self {
             sub: user,
             preferred_username: None,

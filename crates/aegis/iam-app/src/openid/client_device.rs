@@ -13,6 +13,7 @@ use super::device::{Decision, DeviceError, NewDevice, check_session_age, unknown
 use super::grant_error::GrantError;
 use crate::aegis::Aegis;
 use crate::caller::{Caller, Origin};
+use crate::errors::invalid;
 use crate::sessions::browser::Browser;
 use crate::store::openid_records::{CLIENT_DEVICES, ClientDeviceRecord};
 use crate::store::records::{VERSION, user_code_key};
@@ -33,6 +34,9 @@ impl Aegis {
     ) -> Result<DeviceAuthorization, DeviceError> {
         if !client.options.device_flow {
             return Err(DeviceError::Disabled);
+        }
+        if !self.accepts_scopes(client, scope) {
+            return Err(invalid(GrantError::Scope.to_string()).into());
         }
         let device = NewDevice::generate()?;
         let record = ClientDeviceRecord {

@@ -3,17 +3,18 @@
 //! With *forward auth*, a reverse proxy lets Aegis sign users in for an application that cannot do so itself.
 //! A client's *service groups* decide the claims of the tokens that the client obtains for itself.
 
-use hearth_service::error::ApiError;
+use feature_tables::tables::aegis::CLIENT_SCOPES;
+use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
 use iam_authn::redirect::{self, RedirectError};
+use iam_authn::wildcard;
 use iam_authz::Subject;
-use iam_client::wire::{ClaimMapping, ClientSettings, ClientView, OAuthClient, RoleMapping};
+use iam_client::wire::{ClaimMapping, ClientProtocol, ClientSettings, ClientView, OAuthClient, RoleMapping};
 use iam_client::{CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE, DNS_KEYS_AUDIENCE, Snapshot};
 
+use super::claim_sources::{ClaimSyntax, MAX_CLAIMS, came_with_client_scopes};
 use super::clients::Client;
-use super::custom_claims::{MAX_CLAIMS, check_claim};
 use super::origins::origin_of;
-use super::scopes::Scopes;
 use crate::errors::{invalid, no_such};
 use crate::policy::paths::find_group;
 use crate::policy::provision::clean_text;
@@ -23,9 +24,8 @@ use crate::store::openid_records::AuthenticationEvent;
 /// Maximum length of each list of URIs, origins or audiences.
 pub(crate) const MAX_URIS: usize = 20;
 const MAX_GROUPS: usize = 100;
-/// The scopes that a client can get by default. `openid` and `offline_access` are not among them: they change
-/// which tokens are issued, so a client must request them itself.
-const CLAIM_SCOPES: [&str; 3] = ["profile", "email", "groups"];
+/// Maximum length of the lists of required and allowed roles. An import expands composite roles into them.
+pub(crate) const MAX_ROLES: usize = 1000;
 
 /// Why a user may not sign in to a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -36,11 +36,18 @@ pub(super) enum AccessError {
     MfaRequired,
 }
 
-fn check_count(count: usize, limit: usize, what: &str) -> Result<(), ApiError> {
+pub(super) fn check_count(count: usize, limit: usize, what: &str) -> Result<(), ApiError> {
     if count > limit {
         return Err(invalid(format!("an OAuth client has at most {limit} {what}")));
     }
     Ok(())
+}
+
+/// Fails until the cluster can no longer roll back to a release without client scopes and realms.
+pub(crate) fn require_client_scopes(snapshot: &Snapshot) -> Result<(), ApiError> {
+    CLIENT_SCOPES
+        .require(snapshot.feature_level())
+        .map_err(|error| ApiError::new(ErrorKind::FailedPrecondition, error.to_string()))
 }
 
 fn checked_origin(text: &str) -> Result<String, ApiError> {
@@ -65,7 +72,25 @@ fn group_id(snapshot: &Snapshot, name: &str, current: &[PrincipalId]) -> Result<
         .ok_or_else(|| no_such("group", name))
 }
 
-fn checked_audience(text: &str) -> Result<String, ApiError> {
+/// Resolves names as [`group_id`] does, and returns the IDs in order and without duplicates.
+pub(super) fn group_ids(
+    snapshot: &Snapshot,
+    names: &[String],
+    current: &[PrincipalId],
+) -> Result<Vec<PrincipalId>, ApiError> {
+    let ids = names.iter().map(|name| group_id(snapshot, name, current));
+    let mut ids = ids.collect::<Result<Vec<_>, _>>()?;
+    ids.sort();
+    ids.dedup();
+    Ok(ids)
+}
+
+/// Returns a group's name. A deleted group has none, and is shown as its ID.
+pub(crate) fn group_name(snapshot: &Snapshot, id: PrincipalId) -> String {
+    snapshot.name_of(id).map_or_else(|| id.to_string(), str::to_owned)
+}
+
+pub(crate) fn checked_audience(text: &str) -> Result<String, ApiError> {
     if [DEFAULT_AUDIENCE, CREDENTIALS_AUDIENCE, DNS_KEYS_AUDIENCE].contains(&text.trim()) {
         return Err(invalid(format!("the audience `{text}` is the cluster's own"))
             .hint("use a service account to call the cluster's API"));
@@ -112,7 +137,10 @@ impl Client {
         if let Some(claims) = &settings.claims {
             check_count(claims.len(), MAX_CLAIMS, "custom claims")?;
             for claim in claims {
-                check_claim(&claim.name, &claim.source)?;
+                ClaimSyntax::Standard.check(&claim.name, &claim.source)?;
+                if came_with_client_scopes(&claim.source) {
+                    require_client_scopes(snapshot)?;
+                }
             }
             tokens.claims = claims
                 .iter()
@@ -147,8 +175,18 @@ impl Client {
         Ok(())
     }
 
-    /// Applies the fields that are set in `settings`, then validates the whole client.
-    pub(crate) fn apply(&mut self, snapshot: &Snapshot, settings: &ClientSettings) -> Result<(), ApiError> {
+    /// Applies the fields that are set in `settings` and `protocol`, then validates the whole client.
+    pub(crate) fn apply(
+        &mut self,
+        snapshot: &Snapshot,
+        settings: &ClientSettings,
+        protocol: &ClientProtocol,
+    ) -> Result<(), ApiError> {
+        self.apply_protocol(snapshot, protocol)?;
+        if let Some(names) = &settings.default_scopes {
+            self.set_default_scopes(names)?;
+        }
+
         let record = &mut self.record;
         let options = &mut self.options;
         options.algorithm = settings.id_token_algorithm.unwrap_or(options.algorithm);
@@ -165,27 +203,13 @@ impl Client {
 
         if let Some(names) = &settings.allowed_groups {
             check_count(names.len(), MAX_GROUPS, "allowed groups")?;
-            let find = |name: &String| group_id(snapshot, name, &record.allowed_groups);
-            let mut groups = names.iter().map(find).collect::<Result<Vec<PrincipalId>, _>>()?;
-            groups.sort();
-            groups.dedup();
-            record.allowed_groups = groups;
+            record.allowed_groups = group_ids(snapshot, names, &record.allowed_groups)?;
         }
         if let Some(origins) = &settings.allowed_origins {
             check_count(origins.len(), MAX_URIS, "allowed origins")?;
             let check =
                 |text: &String| check_uri(text, options.allow_http).and_then(|()| checked_origin(text));
             options.allowed_origins = origins.iter().map(check).collect::<Result<_, _>>()?;
-        }
-        if let Some(scopes) = &settings.default_scopes {
-            if let Some(unsupported) = scopes
-                .iter()
-                .find(|scope| !CLAIM_SCOPES.contains(&scope.as_str()))
-            {
-                return Err(invalid(format!("`{unsupported:.60}` cannot be a default scope"))
-                    .hint("use profile, email or groups"));
-            }
-            options.default_scopes = Scopes::parse(&scopes.join(" ")).to_string();
         }
         if let Some(uri) = &settings.backchannel_logout_uri {
             // An empty URI turns back-channel logout off.
@@ -211,8 +235,15 @@ impl Client {
         let Self { record, options, .. } = self;
         check_count(record.redirect_uris.len(), MAX_URIS, "redirect URIs")?;
         check_count(record.logout_uris.len(), MAX_URIS, "logout URIs")?;
-        let browser_uris = record.redirect_uris.iter().chain(&record.logout_uris);
-        for uri in browser_uris.chain(&options.backchannel_logout_uri) {
+        for uri in record.redirect_uris.iter().chain(&record.logout_uris) {
+            if wildcard::prefix(uri).is_some() && !self.tokens.protocol.browser.allow_wildcard_redirects {
+                return Err(invalid(format!("`{uri:.200}` has a wildcard")).hint(
+                    "register exact URIs, or set `allow_wildcard_redirects` (--allow-wildcard-redirects)",
+                ));
+            }
+            check_browser_uri(uri, options.allow_http)?;
+        }
+        if let Some(uri) = &options.backchannel_logout_uri {
             check_uri(uri, options.allow_http)?;
         }
         Ok(())
@@ -222,12 +253,7 @@ impl Client {
     pub(crate) fn view(&self, snapshot: &Snapshot) -> OAuthClient {
         let record = self.record.clone();
         let options = self.options.clone();
-        // A deleted group has no name, and is shown as its ID.
-        let group_name = |id: &PrincipalId| {
-            snapshot
-                .name_of(*id)
-                .map_or_else(|| id.to_string(), str::to_owned)
-        };
+        let group_name = |id: &PrincipalId| group_name(snapshot, *id);
         let mut settings = ClientSettings::default();
         settings.id_token_algorithm = Some(options.algorithm);
         settings.require_pkce = Some(options.require_pkce);
@@ -237,12 +263,7 @@ impl Client {
         settings.allow_http = Some(options.allow_http);
         settings.allowed_groups = Some(record.allowed_groups.iter().map(group_name).collect());
         settings.allowed_origins = Some(options.allowed_origins);
-        settings.default_scopes = Some(
-            Scopes::parse(&options.default_scopes)
-                .iter()
-                .map(str::to_owned)
-                .collect(),
-        );
+        settings.default_scopes = Some(self.default_scopes().map(str::to_owned).collect());
         settings.backchannel_logout_uri = Some(options.backchannel_logout_uri.unwrap_or_default());
 
         // The CLI of an earlier release (commit 2da93797) rejects settings that it does not know. The
@@ -273,19 +294,9 @@ impl Client {
         let mut view = OAuthClient::new(client, settings);
         self.id().clone_into(&mut view.client_id);
         view.has_old_secret = record.secrets.len() > 1;
+        view.protocol = self.protocol_view(snapshot);
+        view.needs_new_import = self.needs_new_import();
         view
-    }
-
-    /// Returns the scopes to grant for a request. A request without any known scope gets a default set (RFC
-    /// 6749 section 3.3).
-    pub(super) fn scopes(&self, requested: &str) -> Scopes {
-        let has_no_known_scope = Scopes::parse(requested) == Scopes::default();
-        let requested = if has_no_known_scope {
-            "profile email"
-        } else {
-            requested
-        };
-        Scopes::parse(requested).union(Scopes::parse(&self.options.default_scopes))
     }
 
     /// Checks that the user, authenticated as `proof` describes, may currently use the client.
@@ -295,20 +306,21 @@ impl Client {
         user: PrincipalId,
         proof: &AuthenticationEvent,
     ) -> Result<(), AccessError> {
+        // These are the user and all of the user's groups, direct or not.
+        let subjects = snapshot
+            .world()
+            .subjects_of(&Subject::User(user))
+            .unwrap_or_default();
+        let is_in = |group: &PrincipalId| subjects.contains(&Subject::Group(*group));
         // An empty list allows every user.
         let allowed = &self.record.allowed_groups;
-        if !allowed.is_empty() {
-            // These are the user and all of the user's groups, direct or not.
-            let subjects = snapshot
-                .world()
-                .subjects_of(&Subject::User(user))
-                .unwrap_or_default();
-            if !allowed
-                .iter()
-                .any(|group| subjects.contains(&Subject::Group(*group)))
-            {
-                return Err(AccessError::NotInGroup);
-            }
+        let is_allowed = allowed.is_empty() || allowed.iter().any(is_in);
+        let is_in_realm = match &self.realm {
+            Some(realm) => is_in(&realm.record.users),
+            None => self.tokens.protocol.realm.is_none(),
+        };
+        if !is_allowed || !is_in_realm {
+            return Err(AccessError::NotInGroup);
         }
         if self.record.require_mfa && !proof.is_mfa() {
             return Err(AccessError::MfaRequired);
@@ -318,7 +330,19 @@ impl Client {
 }
 
 pub(crate) fn check_uri(uri: &str, allow_http: bool) -> Result<(), ApiError> {
-    match redirect::check(uri) {
+    uri_result(redirect::check(uri), allow_http)
+}
+
+/// Checks a redirect URI or a logout URI, which may end in a wildcard.
+pub(crate) fn check_browser_uri(uri: &str, allow_http: bool) -> Result<(), ApiError> {
+    match wildcard::prefix(uri) {
+        Some(prefix) => uri_result(wildcard::check_prefix(prefix), allow_http),
+        None => check_uri(uri, allow_http),
+    }
+}
+
+fn uri_result(result: Result<(), RedirectError>, allow_http: bool) -> Result<(), ApiError> {
+    match result {
         Ok(()) => Ok(()),
         Err(RedirectError::Insecure(_)) if allow_http => Ok(()),
         Err(error @ RedirectError::Insecure(_)) => {

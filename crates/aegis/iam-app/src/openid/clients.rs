@@ -3,7 +3,8 @@
 //! A client is stored under its *name*, a valid resource name. Its OAuth *client ID* is usually the same
 //! text. If the ID is not a valid name, such as a URL, the name is derived from it.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 
 use hearth_service::clock::now_ms;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -11,41 +12,32 @@ use iam_authn::names::client_label;
 use iam_authn::{Secret, SecretHash, SecretKind};
 use iam_authz::ResourceRef;
 use iam_client::wire::{
-    ClientSecretRequest, IdTokenAlgorithm, OAuthClient, OAuthClientCreate, OAuthClientCredentials,
-    OAuthClientUpdate,
+    ClientProtocol, ClientSecretRequest, IdTokenAlgorithm, OAuthClient, OAuthClientCreate,
+    OAuthClientCredentials, OAuthClientUpdate,
 };
 use iam_client::{CLI_CLIENT, OpContext};
 use uuid::Uuid;
 
+use super::client_settings::require_client_scopes;
 use super::grant_error::GrantError;
 use crate::aegis::Aegis;
 use crate::crypto::random_bytes;
 use crate::errors::{invalid, no_such};
 use crate::mutate::{Plan, WithRevision};
 use crate::policy::checks::require_administrator;
+pub use crate::state::clients::Client;
+use crate::state::clients::Realm;
 use crate::store::openid_records::{
     CLIENT_OPTIONS, CLIENTS, ClientOptionsRecord, ClientRecord, ClientTokensRecord, client_key,
     client_options_key, client_tokens_key,
 };
+use crate::store::realm_records::{BrowserOptionsRecord, ClientProtocolRecord};
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError, StoredEntry};
 
 pub(crate) const MAX_CLIENTS: usize = 1000;
 /// The current secret, and the previous one during a rotation.
 const MAX_SECRETS: usize = 2;
-
-/// An OAuth client, assembled from its three stored records.
-#[derive(Clone, Debug)]
-pub struct Client {
-    /// The client's name, credentials, redirect URIs and access restrictions.
-    pub(crate) record: ClientRecord,
-    /// Protocol options, such as PKCE and the signing algorithm.
-    pub(crate) options: ClientOptionsRecord,
-    /// Which tokens the client gets, and what they contain.
-    pub(crate) tokens: ClientTokensRecord,
-    /// The store revision at which `record` was last written; 0 for a new client.
-    revision: i64,
-}
 
 /// Hashes a client secret that was imported from another provider.
 pub(crate) fn imported_secret(text: &str) -> SecretHash {
@@ -80,6 +72,8 @@ impl Client {
                 require_pkce: public,
                 ..ClientOptionsRecord::default()
             },
+            realm: None,
+            client_scopes: Arc::default(),
             revision: 0,
         })
     }
@@ -97,6 +91,8 @@ impl Client {
             record,
             options: options.transpose()?.unwrap_or_default(),
             tokens: tokens.transpose()?.unwrap_or_default(),
+            realm: None,
+            client_scopes: Arc::default(),
             revision,
         })
     }
@@ -110,6 +106,10 @@ impl Client {
             client_id: None,
             realm: None,
             forward_auth_url: None,
+            protocol: ClientProtocolRecord {
+                browser: BrowserOptionsRecord::default(),
+                ..self.tokens.protocol.clone()
+            },
             ..self.tokens.clone()
         }
     }
@@ -204,8 +204,33 @@ impl Aegis {
         Ok(Some((stored, record)))
     }
 
-    /// Loads a client with all its records, by client ID or by name.
+    /// Loads a client with its realm and its client scopes, by client ID or by name. The result is as current
+    /// as a read of the records, but usually costs only the read of the policy's revision.
     pub(super) async fn load_client(&self, id_or_name: &str) -> Result<Option<Client>, StoreError> {
+        let policy_revision = self.policy_version().await?.revision;
+        let cache = &self.inner.openid.clients;
+        if let Some(client) = cache.get(policy_revision, id_or_name) {
+            return Ok(Some(client));
+        }
+        let Some(mut client) = self.read_client(id_or_name).await? else {
+            return Ok(None);
+        };
+        let realm = client.tokens.protocol.realm.clone();
+        let realm = realm.as_deref();
+        if client.client_scope_names().next().is_some() {
+            let available = self.available_scopes(realm).await?;
+            let names = HashSet::<&String>::from_iter(client.client_scope_names());
+            let scopes = available.iter().filter(|scope| names.contains(&scope.name));
+            client.client_scopes = scopes.cloned().collect();
+        }
+        if let Some(name) = realm {
+            client.realm = self.load_realm(name).await?;
+        }
+        cache.insert(policy_revision, id_or_name, &client);
+        Ok(Some(client))
+    }
+
+    async fn read_client(&self, id_or_name: &str) -> Result<Option<Client>, StoreError> {
         let Some((stored, record)) = self.find_client(id_or_name).await? else {
             return Ok(None);
         };
@@ -240,17 +265,46 @@ impl Aegis {
         Ok(client)
     }
 
+    /// Loads all clients with their realms, but without their client scopes.
     pub(crate) async fn all_clients(&self) -> Result<Vec<Client>, StoreError> {
         let records = self.store().list(CLIENTS).await?;
         let options = self.store().list(CLIENT_OPTIONS).await?;
         let options: HashMap<&str, &StoredEntry> =
             options.iter().map(|entry| (entry.key.as_str(), entry)).collect();
         let find_option = |key: String| options.get(key.as_str()).copied();
+        let mut realms = HashMap::new();
+        for record in self.all_realms().await? {
+            realms.insert(record.name.clone(), Arc::new(Realm::new(record)?));
+        }
         let mut clients = Vec::new();
         for stored in &records {
-            clients.push(Client::read(stored.read()?, stored.mod_revision, find_option)?);
+            let mut client = Client::read(stored.read()?, stored.mod_revision, find_option)?;
+            let realm = client.tokens.protocol.realm.as_ref();
+            client.realm = realm.and_then(|name| realms.get(name)).cloned();
+            clients.push(client);
         }
         Ok(clients)
+    }
+
+    /// Returns the clients that need a new import, as pairs of realm and client ID. The monitor calls this.
+    pub async fn clients_needing_import(
+        &self,
+        context: &OpContext,
+    ) -> Result<Vec<(String, String)>, ApiError> {
+        if !context.actor().is_service("monitor") {
+            context.check("iam.client.list", &ResourceRef::Root)?;
+        }
+        // Fail fast if the cluster has no quorum.
+        self.authorizer().check_freshness("iam.client.list")?;
+        let mut clients = self.all_clients().await?;
+        clients.retain(Client::needs_new_import);
+        let realm_and_id = |client: &Client| {
+            (
+                client.tokens.realm.clone().unwrap_or_default(),
+                client.id().to_owned(),
+            )
+        };
+        Ok(clients.iter().map(realm_and_id).collect())
     }
 
     /// Lists the OAuth clients. Requires `iam.client.list`.
@@ -278,6 +332,9 @@ impl Aegis {
         detail: &str,
     ) -> Result<WithRevision<OAuthClient>, ApiError> {
         self.refuse_own_host(client)?;
+        if !client.tokens.protocol.is_empty() {
+            require_client_scopes(&self.authorizer().snapshot())?;
+        }
         // RSA keys are created only once a client needs them.
         if client.options.algorithm == IdTokenAlgorithm::Rs256 {
             self.publish_rsa_keys().await?;
@@ -298,12 +355,18 @@ impl Aegis {
     /// Adds the issuer's URL and the plaintext secret to a saved client. A public client gets no secret.
     fn credentials_response(
         &self,
+        client: &Client,
         saved: WithRevision<OAuthClient>,
         secret: &Secret,
     ) -> WithRevision<OAuthClientCredentials> {
+        let public_url = &self.settings().public_url;
+        let issuer = match &client.realm {
+            Some(realm) => realm.record.url(public_url),
+            None => public_url.clone(),
+        };
         let secret = (!saved.value.public).then(|| secret.reveal());
         WithRevision {
-            value: OAuthClientCredentials::new(saved.value, self.settings().public_url.clone(), secret),
+            value: OAuthClientCredentials::new(saved.value, issuer, secret),
             revision: saved.revision,
         }
     }
@@ -339,13 +402,30 @@ impl Aegis {
             .is_some_and(|url| !url.is_empty());
         // Bring the policy snapshot up to date, because the settings may name a group that was just created.
         self.catch_up().await?;
-        client.apply(&self.authorizer().snapshot(), &request.settings)?;
+        let realm = request.protocol.realm.as_deref();
+        if let Some(name) = realm {
+            client.realm = Some(Arc::new(Realm::new(self.stored_realm(name).await?.read()?)?));
+        }
+        let available_scopes = self.available_scopes(realm).await?;
+        client.add_assigned_scopes(&available_scopes);
+        // An administrator has assigned those scopes, so they need no further permission.
+        let settings_of_any_client = client.admin_only_settings();
+        if let Some(name) = realm {
+            client.join_realm(name);
+        }
+        client.apply(
+            &self.authorizer().snapshot(),
+            &request.settings,
+            &request.protocol,
+        )?;
+        client.check_scopes_exist(&available_scopes)?;
         // The device flow is on by default. It makes a redirect URI optional only if it was requested
         // explicitly.
         if client.lacks_redirect_uri() && request.settings.device_flow != Some(true) {
             return Err(no_redirect_uri());
         }
-        if client.admin_only_settings() != ClientTokensRecord::default() {
+        let settings = client.admin_only_settings();
+        if settings != settings_of_any_client && settings != ClientTokensRecord::default() {
             require_administrator(context, &self.authorizer().snapshot())?;
         }
 
@@ -362,7 +442,10 @@ impl Aegis {
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete some first"));
         }
 
-        let settings = serde_json::json!(request.settings);
+        let mut settings = serde_json::json!(request.settings);
+        if request.protocol != ClientProtocol::default() {
+            settings["protocol"] = serde_json::json!(request.protocol);
+        }
         let detail = format!(
             "{} to {} with {settings}",
             client.id(),
@@ -372,7 +455,7 @@ impl Aegis {
             .save_client(context, "iam.client.create", &client, &detail)
             .await
         {
-            Ok(saved) => Ok(self.credentials_response(saved, &secret)),
+            Ok(saved) => Ok(self.credentials_response(&client, saved, &secret)),
             // A concurrent request may have created the same client.
             Err(error) if error.kind == ErrorKind::Conflict => {
                 let exists = self.find_client(name.as_str()).await?.is_some();
@@ -406,7 +489,11 @@ impl Aegis {
         }
         self.catch_up().await?;
         let old_admin_only_settings = client.admin_only_settings();
-        client.apply(&self.authorizer().snapshot(), &update.settings)?;
+        client.apply(&self.authorizer().snapshot(), &update.settings, &update.protocol)?;
+        if update.settings.default_scopes.is_some() || update.protocol.optional_scopes.is_some() {
+            let realm = client.tokens.protocol.realm.as_deref();
+            client.check_scopes_exist(&self.available_scopes(realm).await?)?;
+        }
         if client.admin_only_settings() != old_admin_only_settings {
             require_administrator(context, &self.authorizer().snapshot())?;
         }
@@ -443,7 +530,7 @@ impl Aegis {
         let saved = self
             .save_client(context, "iam.client.update", &client, &detail)
             .await?;
-        Ok(self.credentials_response(saved, &secret))
+        Ok(self.credentials_response(&client, saved, &secret))
     }
 
     /// Deletes an OAuth client. Its tokens become invalid immediately.
@@ -477,16 +564,18 @@ impl Aegis {
         client_id: &str,
         proof: ClientProof<'_>,
     ) -> Result<Client, GrantError> {
-        // `load_client` also finds a client by its name, but the protocol accepts only the client ID.
         let client = self
-            .load_client(client_id)
+            .find_protocol_client(client_id)
             .await?
-            .filter(|client| client.id() == client_id)
             .ok_or(GrantError::Client)?;
         let record = &client.record;
         let is_authenticated = match proof {
             ClientProof::Nothing => record.public,
-            ClientProof::Assertion(text) => self.accepts_assertion(client_id, &record.keys, text).await?,
+            ClientProof::Assertion(text) => {
+                let realm_urls = self.realm_audiences(&client);
+                self.accepts_assertion_for(client_id, &record.keys, text, realm_urls)
+                    .await?
+            }
             ClientProof::Secret(text) => {
                 let hash = match Secret::parse(SecretKind::Client, text) {
                     Ok(secret) => secret.hash(),

@@ -1,231 +1,331 @@
-//! An OAuth client's roles and custom claims, which are added to its tokens.
-//!
-//! A custom claim has a name, in which dots denote nested objects, and a *source* such as `email` or
-//! `attribute:KEY`. A client's role is held by the members of the groups that are mapped to it.
+//! Computes what a client's tokens say about their subject: the claims of the built-in scopes, those of client
+//! scopes, and the client's own roles and custom claims.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use hearth_service::error::ApiError;
 use hearth_types::PrincipalId;
-use iam_authz::Subject;
 use iam_client::Snapshot;
-use serde_json::{Map, Value, json};
+use iam_client::wire::{ClaimTarget, ScopeClaim};
+use serde_json::{Value, json};
 
+use super::claim_sources::{CLIENT_ID_PLACEHOLDER, ClaimSource, ClaimSyntax, Claims, convert, insert};
 use super::claims::UserInfo;
-use super::clients::Client;
+use super::memberships::{Memberships, RealmRole};
 use super::scopes::Scopes;
 use crate::aegis::Aegis;
-use crate::errors::invalid;
-use crate::policy::members::{all_groups, direct_groups};
-use crate::policy::paths::find_group;
-use crate::policy::reserved_names::is_role;
+use crate::state::clients::Client;
+use crate::store::openid_records::Grant;
+use crate::store::realm_records::ClientScopeRecord;
 use crate::store::user_records::Attributes;
 
-pub(crate) const MAX_CLAIMS: usize = 100;
-const MAX_TEXT_BYTES: usize = 1024;
-const MAX_DEPTH: usize = 8;
-/// Claims that cannot be customized, because Aegis guarantees their value or uses them to distinguish its
-/// token types.
-const RESERVED_CLAIMS: &str = "iss sub aud exp iat nbf jti auth_time nonce acr amr sid at_hash c_hash azp client_id scope epoch chain \
-    mfa_at events cnf email email_verified";
-
-pub(super) type Claims = Map<String, Value>;
-
-/// Where the value of a custom claim comes from.
-enum ClaimSource<'a> {
-    Id,
-    Username,
-    Email,
-    Name,
-    GivenName,
-    FamilyName,
-    Roles,
-    /// The names of all groups that start with this prefix, with the prefix removed.
-    Groups(&'a str),
-    /// The direct groups as Keycloak paths, such as `/staff/dev`.
-    GroupPaths,
-    /// The direct groups without their parents' path, such as `dev`.
-    GroupNames,
-    /// The first value of a user attribute.
-    Attribute(&'a str),
-    /// All values of a user attribute, as a list.
-    Attributes(&'a str),
-    Constant(Value),
+/// How the subject has authenticated.
+#[derive(Clone, Copy)]
+enum Authentication<'a> {
+    User(&'a Grant),
+    /// The client itself, from this address.
+    Client(IpAddr),
 }
 
-impl<'a> ClaimSource<'a> {
-    fn parse(text: &'a str) -> Option<Self> {
-        Some(match text.split_once(':').unwrap_or((text, "")) {
-            ("id", "") => Self::Id,
-            ("username", "") => Self::Username,
-            ("email", "") => Self::Email,
-            ("name", "") => Self::Name,
-            ("given-name", "") => Self::GivenName,
-            ("family-name", "") => Self::FamilyName,
-            ("roles", "") => Self::Roles,
-            ("group-paths", "") => Self::GroupPaths,
-            ("group-names", "") => Self::GroupNames,
-            ("groups", prefix) => Self::Groups(prefix),
-            // The remaining sources require an argument.
-            (_, "") => return None,
-            ("attribute", key) => Self::Attribute(key),
-            ("attributes", key) => Self::Attributes(key),
-            ("text", text) => Self::Constant(text.into()),
-            ("json", text) => Self::Constant(text.parse().ok()?),
-            _ => return None,
-        })
-    }
-}
-
-/// Splits a claim name into the keys of nested objects. `\.` is a literal dot, and a URL is a single key.
-fn claim_path(name: &str) -> Vec<String> {
-    // A dot before `://` means that the name starts with a nested key, not with a URL's scheme.
-    let is_url = name
-        .split_once("://")
-        .is_some_and(|(scheme, _)| !scheme.contains('.'));
-    if is_url {
-        return vec![name.replace("\\.", ".")];
-    }
-    // NUL stands in for an escaped dot during the split. A valid name has no control characters.
-    name.replace("\\.", "\0")
-        .split('.')
-        .map(|key| key.replace('\0', "."))
-        .collect()
-}
-
-pub(crate) fn check_claim(name: &str, source: &str) -> Result<(), ApiError> {
-    let keys = claim_path(name);
-    if name.len() > MAX_TEXT_BYTES
-        || name.contains(char::is_control)
-        || keys.len() > MAX_DEPTH
-        || keys.iter().any(String::is_empty)
-    {
-        return Err(invalid(format!("`{name:.60}` is not a valid name of a claim")));
-    }
-    if let Some(top_key) = keys.first()
-        && RESERVED_CLAIMS.split(' ').any(|reserved| top_key == reserved)
-    {
-        return Err(invalid(format!("the claim `{name}` is reserved")));
-    }
-    if source.len() > MAX_TEXT_BYTES || ClaimSource::parse(source).is_none() {
-        let hint = "use id, username, email, name, given-name, family-name, roles, groups[:PREFIX], group-paths, group-names, \
-            attribute:KEY, attributes:KEY, text:TEXT or json:JSON";
-        return Err(invalid(format!("`{source:.60}` is not a source of a claim")).hint(hint));
-    }
-    Ok(())
-}
-
-/// Sets the claim at the path `keys`. If the old and new values are both arrays, they are merged without
-/// duplicates.
-fn insert(claims: &mut Claims, keys: &[String], value: Value) {
-    let Some((key, rest)) = keys.split_first() else {
-        return;
-    };
-    let slot = claims.entry(key).or_insert_with(|| json!({}));
-    if !rest.is_empty() {
-        // If an earlier claim has put something other than an object on this path, the new claim is dropped.
-        if let Value::Object(inner) = slot {
-            insert(inner, rest, value);
-        }
-        return;
-    }
-    match (slot, value) {
-        (Value::Array(list), Value::Array(mut additions)) => {
-            additions.retain(|item| !list.contains(item));
-            list.extend(additions);
-        }
-        (slot, value) => *slot = value,
-    }
-}
-
-/// The user or client that the claims describe.
-struct ClaimSubject<'a> {
+/// The user or client that a token describes, with the scopes that apply to it.
+pub(super) struct ClaimSubject<'a> {
     snapshot: &'a Snapshot,
+    client: &'a Client,
+    authentication: Authentication<'a>,
+    /// The whole profile, which custom claims can use whichever scopes were granted.
     profile: UserInfo,
-    direct_groups: BTreeSet<PrincipalId>,
-    all_groups: BTreeSet<PrincipalId>,
+    memberships: Memberships<'a>,
     attributes: Attributes,
+    /// The granted built-in scopes.
+    built_in_scopes: Scopes,
+    /// The granted client scopes that the client still has, and whose required roles the subject holds.
+    client_scopes: Vec<&'a ClientScopeRecord>,
+    /// The roles of the client's realm that its tokens may carry.
+    realm_roles: BTreeSet<RealmRole<'a>>,
 }
 
-impl ClaimSubject<'_> {
-    /// Returns a group's path and leaf name as Keycloak has them, such as `("staff/dev", "dev")`.
-    ///
-    /// Returns `None` for a group that represents an imported role. It also returns `None` for a local group
-    /// `NAME` if there is an imported group `/NAME`, because both would have the same path.
-    fn path_and_name(&self, id: PrincipalId) -> Option<(&str, &str)> {
-        let snapshot = self.snapshot;
-        let name = snapshot.name_of(id)?;
-        if is_role(name) || find_group(snapshot, &format!("/{name}")).is_some() {
-            return None;
+/// The claims for one token. Its audiences are apart, because the token's format decides how they are written.
+pub(super) struct ReleasedClaims {
+    pub(super) claims: Claims,
+    pub(super) audiences: Vec<String>,
+}
+
+impl ReleasedClaims {
+    fn add_audience(&mut self, audience: &str) {
+        if !self.audiences.iter().any(|known| known == audience) {
+            self.audiences.push(audience.to_owned());
         }
-        let path = name.trim_start_matches('/');
+    }
 
-        // The leaf name is what follows the path of a parent group. Without such a parent, it is the whole
-        // path.
-        let parents = direct_groups(snapshot.world(), &Subject::Group(id));
-        let relative_to = |parent| {
-            let parent_path = snapshot.name_of(parent)?.trim_start_matches('/');
-            path.strip_prefix(parent_path)?.strip_prefix('/')
+    /// Adds the value of a scope's claim, unless it has none.
+    fn add(&mut self, keys: &[String], value: Value) {
+        if keys.first().is_none_or(|key| key != "aud") {
+            if !value.is_null() {
+                insert(&mut self.claims, keys, value);
+            }
+            return;
+        }
+        let values = value
+            .as_array()
+            .map_or(std::slice::from_ref(&value), Vec::as_slice);
+        for audience in values.iter().filter_map(Value::as_str) {
+            self.add_audience(audience);
+        }
+    }
+}
+
+impl<'a> ClaimSubject<'a> {
+    fn new(
+        snapshot: &'a Snapshot,
+        client: &'a Client,
+        granted: &Scopes,
+        authentication: Authentication<'a>,
+        profile: UserInfo,
+        memberships: Memberships<'a>,
+    ) -> Self {
+        let is_permitted = |scope: &ClientScopeRecord| {
+            let required = &scope.required_roles;
+            required.is_empty() || required.iter().any(|role| memberships.all.contains(role))
         };
-        let leaf_name = parents.into_iter().find_map(relative_to).unwrap_or(path);
-        Some((path, leaf_name))
+        let scopes = client.client_scopes.iter();
+        let client_scopes =
+            Vec::from_iter(scopes.filter(|scope| granted.has(&scope.name) && is_permitted(scope)));
+
+        let protocol = &client.tokens.protocol;
+        let mut realm_roles = match &client.realm {
+            Some(realm) => memberships.roles(&realm.record, client),
+            None => BTreeSet::new(),
+        };
+        if protocol.restrict_roles {
+            realm_roles.retain(|role| {
+                role.client == Some(client.id())
+                    || protocol.allowed_roles.contains(&role.group)
+                    || client_scopes
+                        .iter()
+                        .any(|scope| scope.required_roles.contains(&role.group))
+            });
+        }
+        Self {
+            snapshot,
+            client,
+            authentication,
+            profile,
+            memberships,
+            attributes: Attributes::new(),
+            built_in_scopes: granted
+                .iter()
+                .filter(|name| client.has_built_in_scope(name))
+                .collect(),
+            client_scopes,
+            realm_roles,
+        }
     }
 
-    /// Returns the sorted names of the subject's groups, direct or not.
-    fn all_group_names(&self) -> BTreeSet<&str> {
-        self.all_groups
-            .iter()
-            .filter_map(|id| self.snapshot.name_of(*id))
-            .collect()
+    /// The client itself, as the subject of a client credentials token that was requested from `address`.
+    pub(super) fn service(
+        snapshot: &'a Snapshot,
+        client: &'a Client,
+        granted: &Scopes,
+        address: IpAddr,
+    ) -> Self {
+        let mut profile = UserInfo::of(snapshot, client.service_subject(), &Scopes::default());
+        let service = &client.tokens.protocol.service_profile;
+        if client.realm.is_some() {
+            let default_name = || format!("service-account-{}", client.id());
+            profile.preferred_username = Some(service.username.clone().unwrap_or_else(default_name));
+            profile.given_name.clone_from(&service.given_name);
+            profile.family_name.clone_from(&service.family_name);
+            profile.email.clone_from(&service.email);
+            profile.email_verified = Some(service.email_verified);
+        }
+        let memberships = Memberships::in_groups(snapshot, &client.tokens.service_groups);
+        let authentication = Authentication::Client(address);
+        Self {
+            attributes: service.attributes.clone(),
+            ..Self::new(snapshot, client, granted, authentication, profile, memberships)
+        }
     }
 
-    /// Returns the path and the leaf name of each direct group, sorted by path.
-    fn direct_paths_and_names(&self) -> BTreeSet<(&str, &str)> {
-        self.direct_groups
+    /// The user of a grant, without the attributes, which cost a read of the store.
+    pub(super) fn user(snapshot: &'a Snapshot, client: &'a Client, grant: &'a Grant) -> Self {
+        let profile = UserInfo::of(snapshot, grant.principal, &Scopes::parse("profile email"));
+        let memberships = Memberships::of_user(snapshot, grant.principal);
+        let mut granted = Scopes::parse(&grant.scope);
+        // As in Keycloak, a session gets the default scopes that its client has gained since the sign-in.
+        if client.realm.is_some() {
+            granted = granted.union(&client.default_scopes().collect());
+        }
+        Self::new(
+            snapshot,
+            client,
+            &granted,
+            Authentication::User(grant),
+            profile,
+            memberships,
+        )
+    }
+
+    pub(super) const fn id(&self) -> PrincipalId {
+        self.profile.sub
+    }
+
+    /// Returns the user's grant, or `None` if the subject is the client itself.
+    pub(super) const fn grant(&self) -> Option<&'a Grant> {
+        match self.authentication {
+            Authentication::User(grant) => Some(grant),
+            Authentication::Client(_) => None,
+        }
+    }
+
+    /// Returns whether the scope applies.
+    pub(super) fn has_scope(&self, name: &str) -> bool {
+        self.built_in_scopes.has(name) || self.client_scopes.iter().any(|scope| scope.name == name)
+    }
+
+    pub(super) fn has_client_scopes(&self) -> bool {
+        !self.client_scopes.is_empty()
+    }
+
+    /// Returns the value of the claim `scope`.
+    pub(super) fn token_scope(&self) -> String {
+        let named = self
+            .client_scopes
             .iter()
-            .filter_map(|id| self.path_and_name(*id))
-            .collect()
+            .filter(|scope| scope.include_in_token_scope);
+        let names = self
+            .built_in_scopes
+            .iter()
+            .chain(named.map(|scope| scope.name.as_str()));
+        Scopes::from_iter(names).to_string()
+    }
+
+    fn needs_attributes(&self) -> bool {
+        let own_sources = self.client.tokens.claims.iter().map(|(_, source)| source);
+        let scope_claims = self.client_scopes.iter().flat_map(|scope| &scope.claims);
+        // The prefix matches both `attribute:` and `attributes:`.
+        own_sources
+            .chain(scope_claims.map(|claim| &claim.source))
+            .any(|source| source.starts_with("attribute"))
+    }
+
+    /// Returns the roles of each of the realm's clients, or only those of `only_client`.
+    fn roles_by_client(&self, only_client: Option<&str>) -> BTreeMap<&'a str, Vec<&'a str>> {
+        let mut roles = BTreeMap::<_, Vec<_>>::new();
+        for role in &self.realm_roles {
+            if let Some(client) = role.client
+                && only_client.is_none_or(|only| only == client)
+            {
+                roles.entry(client).or_default().push(role.name);
+            }
+        }
+        roles
+    }
+
+    /// Returns a username or an email address. Keycloak stores both in lower case.
+    fn login_name(&self, name: Option<&String>) -> Value {
+        match name {
+            Some(name) if self.client.realm.is_some() => name.to_lowercase().into(),
+            other => json!(other),
+        }
     }
 
     /// Evaluates a claim's source for this subject. Returns `null` if it has no value.
-    fn value(&self, client: &Client, source: ClaimSource<'_>) -> Value {
+    fn value(&self, source: ClaimSource<'_>) -> Value {
+        let client = self.client;
         let profile = &self.profile;
+        let is_verified = profile.email_verified == Some(true);
+        let group_paths = || {
+            let realm = client.realm.as_ref().map(|realm| &realm.record);
+            self.memberships.paths(realm).into_iter()
+        };
         match source {
             ClaimSource::Id => json!(profile.sub),
-            ClaimSource::Username => json!(profile.preferred_username),
-            // A custom claim has no accompanying `email_verified`, so an unverified address is withheld.
-            ClaimSource::Email if profile.email_verified != Some(true) => Value::Null,
-            ClaimSource::Email => json!(profile.email),
+            ClaimSource::Username => self.login_name(profile.preferred_username.as_ref()),
+            // Such a claim has no accompanying `email_verified`, so an unverified address is withheld.
+            ClaimSource::Email if !is_verified => Value::Null,
+            ClaimSource::Email | ClaimSource::EmailAddress => self.login_name(profile.email.as_ref()),
+            ClaimSource::EmailVerified => is_verified.into(),
             ClaimSource::Name => json!(profile.name),
+            ClaimSource::FullName => {
+                let parts = profile.given_name.iter().chain(&profile.family_name);
+                let name = Vec::from_iter(parts.map(String::as_str)).join(" ");
+                json!((!name.is_empty()).then_some(name))
+            }
             ClaimSource::GivenName => json!(profile.given_name),
             ClaimSource::FamilyName => json!(profile.family_name),
-            ClaimSource::Roles => json!(client.roles_of(&self.all_groups)),
+            ClaimSource::Roles => json!(client.roles_of(&self.memberships.all)),
+            ClaimSource::RealmRoles => {
+                let roles = self.realm_roles.iter().filter(|role| role.client.is_none());
+                roles.map(|role| role.name).collect()
+            }
+            ClaimSource::ClientRoles(only_client) => {
+                let names = self.roles_by_client(only_client).into_values().flatten();
+                json!(BTreeSet::from_iter(names))
+            }
+            ClaimSource::RoleClients => {
+                let clients = self.roles_by_client(None).into_keys();
+                clients.filter(|id| *id != client.id()).collect()
+            }
             ClaimSource::Groups(prefix) => {
-                let names = self.all_group_names().into_iter();
+                let names = self.memberships.names().into_iter();
                 names.filter_map(|name| name.strip_prefix(prefix)).collect()
             }
-            ClaimSource::GroupPaths => {
-                let groups = self.direct_paths_and_names().into_iter();
-                groups.map(|(path, _)| format!("/{path}")).collect()
-            }
-            ClaimSource::GroupNames => {
-                let groups = self.direct_paths_and_names().into_iter();
-                groups.map(|(_, name)| name).collect()
-            }
+            ClaimSource::GroupPaths => group_paths().map(|group| format!("/{}", group.path)).collect(),
+            ClaimSource::GroupNames => group_paths().map(|group| group.name).collect(),
             ClaimSource::Attribute(key) => json!(self.attributes.get(key).and_then(|values| values.first())),
             ClaimSource::Attributes(key) => json!(self.attributes.get(key)),
+            ClaimSource::WebOrigins => json!(client.options.allowed_origins),
+            ClaimSource::AuthTime => json!(self.grant().map(|grant| grant.proof.at_s)),
+            ClaimSource::AuthLevel => {
+                let reuses_session = self.grant().is_some_and(|grant| grant.reuses_session);
+                if reuses_session { "0" } else { "1" }.into()
+            }
+            ClaimSource::SessionId => json!(self.grant().map(|grant| &grant.browser)),
+            ClaimSource::ServiceClientId => json!(self.grant().is_none().then(|| client.id())),
+            ClaimSource::ServiceAddress => match self.authentication {
+                Authentication::Client(address) => json!(address),
+                Authentication::User(_) => Value::Null,
+            },
             ClaimSource::Constant(value) => value,
         }
     }
 
-    /// Adds the client's roles and custom claims. A custom claim replaces the standard claim of the same
-    /// name, even if it has no value.
-    fn add_claims(&self, client: &Client, claims: &mut Claims) {
+    fn add_scope_claim(&self, released: &mut ReleasedClaims, syntax: ClaimSyntax, claim: &ScopeClaim) {
+        let prefix = claim.prefix.as_deref().unwrap_or_default();
+        match ClaimSource::parse(&claim.source) {
+            // Each client's roles get a name and a prefix of their own.
+            Some(ClaimSource::ClientRoles(only_client)) => {
+                for (client, roles) in self.roles_by_client(only_client) {
+                    let mut keys = syntax.keys(&claim.name);
+                    for key in &mut keys {
+                        *key = key.replace(CLIENT_ID_PLACEHOLDER, client);
+                    }
+                    // A client's ID may be the name of a reserved claim.
+                    if keys.first().is_some_and(|key| syntax.reserves(key)) {
+                        continue;
+                    }
+                    let prefix = prefix.replace(CLIENT_ID_PLACEHOLDER, client);
+                    released.add(&keys, convert(roles.into(), &prefix, claim.value_type));
+                }
+            }
+            Some(source) => {
+                let value = convert(self.value(source), prefix, claim.value_type);
+                released.add(&syntax.keys(&claim.name), value);
+            }
+            None => {}
+        }
+    }
+
+    /// Adds the client's roles and custom claims. A custom claim replaces any other claim of the same name,
+    /// even if it has no value.
+    fn add_client_claims(&self, claims: &mut Claims) {
+        let tokens = &self.client.tokens;
         let mut mappings = Vec::new();
-        if !client.tokens.roles.is_empty() {
+        if !tokens.roles.is_empty() {
             mappings.push(("roles", ClaimSource::Roles));
         }
-        for (name, source) in &client.tokens.claims {
+        for (name, source) in &tokens.claims {
             if let Some(source) = ClaimSource::parse(source) {
                 mappings.push((name.as_str(), source));
             }
@@ -234,15 +334,50 @@ impl ClaimSubject<'_> {
         let mut custom = Claims::new();
         for (name, source) in mappings {
             claims.remove(name);
-            let keys = claim_path(name);
-            let value = self.value(client, source);
+            let keys = ClaimSyntax::Standard.keys(name);
+            let value = self.value(source);
             // An empty list is kept at the top level, but no enclosing objects are created just for it.
             let is_empty_nested_list = keys.len() > 1 && value == json!([]);
             if !value.is_null() && !is_empty_nested_list {
                 insert(&mut custom, &keys, value);
             }
         }
-        claims.extend(custom);
+        for (name, value) in custom {
+            match (claims.entry(name).or_insert(Value::Null), value) {
+                (Value::Object(from_scopes), Value::Object(members)) => from_scopes.extend(members),
+                (slot, value) => *slot = value,
+            }
+        }
+    }
+
+    /// Returns `sub` and the other claims about the subject that belong into `target`.
+    pub(super) fn release(&self, target: ClaimTarget) -> ReleasedClaims {
+        let claims = match json!(UserInfo::of(self.snapshot, self.id(), &self.built_in_scopes)) {
+            Value::Object(fields) => fields,
+            _ => Claims::new(),
+        };
+        let is_access_token = target == ClaimTarget::Access;
+        let mut released = ReleasedClaims {
+            claims,
+            audiences: match target {
+                ClaimTarget::Access => self.client.tokens.audiences.clone(),
+                ClaimTarget::Id => vec![self.client.id().to_owned()],
+                _ => Vec::new(),
+            },
+        };
+        for scope in &self.client_scopes {
+            let syntax = ClaimSyntax::of_scope(scope.realm.as_deref());
+            for claim in &scope.claims {
+                if claim.tokens.is_empty() || claim.tokens.contains(&target) {
+                    self.add_scope_claim(&mut released, syntax, claim);
+                }
+            }
+            for audience in scope.audiences.iter().filter(|_| is_access_token) {
+                released.add_audience(audience);
+            }
+        }
+        self.add_client_claims(&mut released.claims);
+        released
     }
 }
 
@@ -256,70 +391,20 @@ impl Client {
             .filter(|(_, group)| groups.contains(group));
         matching_roles.map(|(role, _)| role.as_str()).collect()
     }
-
-    /// Returns the claims for tokens that the client obtains for itself. The client counts as a direct member
-    /// of those of its `service_groups` that still exist.
-    pub(super) fn service_claims(&self, snapshot: &Snapshot) -> Claims {
-        let world = snapshot.world();
-        let mut claims = Claims::new();
-        let direct: BTreeSet<_> = self
-            .tokens
-            .service_groups
-            .iter()
-            .copied()
-            .filter(|id| world.group(*id).is_some())
-            .collect();
-        let ancestors = direct
-            .iter()
-            .flat_map(|id| all_groups(world, &Subject::Group(*id)));
-        let claim_subject = ClaimSubject {
-            snapshot,
-            profile: UserInfo::of(snapshot, self.service_subject(), Scopes::default()),
-            all_groups: ancestors.chain(direct.iter().copied()).collect(),
-            direct_groups: direct,
-            attributes: Attributes::new(),
-        };
-        claim_subject.add_claims(self, &mut claims);
-        claims
-    }
 }
 
 impl Aegis {
-    /// Returns `sub`, the claims that the scopes release, and the client's roles and custom claims.
-    pub(super) async fn user_claims(
+    /// Returns the user of a grant, with the attributes if a claim needs them.
+    pub(super) async fn claim_subject<'a>(
         &self,
-        client: &Client,
-        user: PrincipalId,
-        scopes: Scopes,
-    ) -> Result<Claims, ApiError> {
-        let snapshot = self.authorizer().snapshot();
-        let custom = &client.tokens.claims;
-        let mut claims = match json!(UserInfo::of(&snapshot, user, scopes)) {
-            Value::Object(fields) => fields,
-            _ => Claims::new(),
-        };
-        if custom.is_empty() && client.tokens.roles.is_empty() {
-            return Ok(claims);
+        snapshot: &'a Snapshot,
+        client: &'a Client,
+        grant: &'a Grant,
+    ) -> Result<ClaimSubject<'a>, ApiError> {
+        let mut subject = ClaimSubject::user(snapshot, client, grant);
+        if subject.needs_attributes() {
+            subject.attributes = self.attributes_of(grant.principal).await?;
         }
-
-        // Attributes cost a read of the store. The prefix matches both `attribute:` and `attributes:`.
-        let needs_attributes = custom.iter().any(|(_, source)| source.starts_with("attribute"));
-        let attributes = if needs_attributes {
-            self.attributes_of(user).await?
-        } else {
-            Attributes::new()
-        };
-        let world = snapshot.world();
-        let subject = Subject::User(user);
-        let claim_subject = ClaimSubject {
-            snapshot: &snapshot,
-            // Custom claims can use the whole profile, whichever scopes were granted.
-            profile: UserInfo::of(&snapshot, user, Scopes::parse("profile email")),
-            direct_groups: direct_groups(world, &subject),
-            all_groups: all_groups(world, &subject).into_iter().collect(),
-            attributes,
-        };
-        claim_subject.add_claims(client, &mut claims);
-        Ok(claims)
+        Ok(subject)
     }
 }

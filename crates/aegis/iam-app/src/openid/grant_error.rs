@@ -20,6 +20,12 @@ pub enum GrantError {
     /// The audience is not one of the client's.
     #[error("this client gets no tokens for that audience")]
     Target,
+    /// A realm's client has requested a scope that it does not have.
+    #[error("the client does not have one of these scopes; `hearth iam client show` lists its scopes")]
+    Scope,
+    /// The user lacks the role that the scope `offline_access` requires.
+    #[error("offline access requires a role that the user does not have")]
+    Offline,
     /// The token to revoke belongs to another client.
     #[error("the token was issued to another client, and was not revoked")]
     OtherClient,

@@ -1,7 +1,7 @@
 //! Endpoints that operate on an issued token: userinfo, introspection (RFC 7662) and revocation (RFC 7009).
 //!
 //! A *chain* is the family of refresh and access tokens that descend from one sign-in. An access token names
-//! its chain in the claim `chain`. A client credentials token comes from no sign-in, so that claim holds a
+//! its chain in the claim `chain`, or in Keycloak's format within `jti`. A client credentials token comes from no sign-in, so that claim holds a
 //! placeholder, [`Client::service_chain`].
 //!
 //! A *cluster token* is a token for Hearth's own API. It is not issued to an OAuth client.
@@ -11,19 +11,24 @@ use std::time::SystemTime;
 use hearth_service::clock::now_s;
 use hearth_service::error::ApiError;
 use hearth_types::PrincipalId;
-use iam_authn::openid::{ResourceClaims, verify_access};
+use iam_authn::keycloak;
+use iam_authn::openid::{ResourceClaims, VerificationKeys, verify_access};
 use iam_authn::token::{self, Expectation};
 use iam_authn::{Secret, SecretKind};
 use iam_client::DEFAULT_AUDIENCE;
+use iam_client::wire::ClaimTarget;
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use super::claim_sources::Claims;
 use super::clients::Client;
-use super::custom_claims::Claims;
+use super::custom_claims::ClaimSubject;
 use super::grant_error::GrantError;
+use super::realm_context::ClaimedClient;
 use super::scopes::Scopes;
 use crate::aegis::Aegis;
 use crate::caller::Caller;
+use crate::store::openid_records::Grant;
 
 /// A token introspection response (RFC 7662 section 2.2). For an invalid token it has only `active`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, ToSchema)]
@@ -74,82 +79,143 @@ impl Introspection {
     }
 }
 
+/// A valid access token of an OAuth client.
+pub(super) struct LiveAccessToken {
+    pub(super) claims: ResourceClaims,
+    pub(super) client: Client,
+    /// The user's grant; `None` in a client credentials token.
+    pub(super) grant: Option<Grant>,
+}
+
 impl Aegis {
-    /// Verifies an OAuth client's access token, and returns its claims and its client. Returns `None` if the
-    /// token is invalid, its client was deleted, or its chain is no longer live.
+    /// Checks the signature, the issuer and the expiry of an OAuth client's access token.
+    async fn verify_client_token(&self, token: &str) -> Result<Option<(ResourceClaims, Client)>, ApiError> {
+        let snapshot = self.authorizer().snapshot();
+        let now_s = now_s();
+        // Only the tokens for an application's APIs name their client in `azp`.
+        let Some(ClaimedClient { client, issuer }) = self.claimed_client(token).await? else {
+            let Ok(claims) = verify_access(token, snapshot.keys(), &self.expected_issuer(token), now_s)
+            else {
+                return Ok(None);
+            };
+            let client = self.find_protocol_client(&claims.client_id).await?;
+            return Ok(client.map(|client| (claims.into(), client)));
+        };
+        let rsa_keys = self.rsa_keys_for(&client, &issuer).await?;
+        let rsa_keys: Vec<_> = rsa_keys.iter().map(AsRef::as_ref).collect();
+        let keys = VerificationKeys {
+            cluster: snapshot.keys(),
+            rsa: &rsa_keys,
+        };
+        // The client's format may have changed since the token was issued, so the token decides.
+        let claims = if ResourceClaims::looks_like_resource_token(token) {
+            ResourceClaims::verify(token, keys.cluster, keys.rsa, &issuer, now_s)
+        } else {
+            keycloak::verify_access(token, keys, &issuer, now_s)
+        };
+        Ok(claims.map(|claims| (claims, client)))
+    }
+
+    /// Verifies an OAuth client's access token. Returns `None` if the token is invalid, its client was
+    /// deleted, or its chain is no longer live.
     pub(super) async fn verify_live_access_token(
         &self,
         token: &str,
-    ) -> Result<Option<(ResourceClaims, Client)>, ApiError> {
-        let snapshot = self.authorizer().snapshot();
-        let issuer = self.expected_issuer(token);
-        let now_s = now_s();
-        let claims = match verify_access(token, snapshot.keys(), &issuer, now_s) {
-            Ok(claims) => Some(claims.into()),
-            // A client with audiences gets tokens in another format, for its own APIs (RFC 9068).
-            Err(_) if ResourceClaims::looks_like_resource_token(token) => {
-                let rsa_keys = self.rsa_keys().await;
-                let rsa_keys: Vec<_> = rsa_keys.iter().map(AsRef::as_ref).collect();
-                ResourceClaims::verify(token, snapshot.keys(), &rsa_keys, &issuer, now_s)
-            }
-            Err(_) => None,
-        };
-        let Some(claims) = claims else {
+    ) -> Result<Option<LiveAccessToken>, ApiError> {
+        let Some((claims, client)) = self.verify_client_token(token).await? else {
             return Ok(None);
         };
-        let Some(client) = self.load_client(&claims.client_id).await? else {
-            return Ok(None);
-        };
-        let is_live = match self.chain(&claims.chain).await? {
-            Some((_, chain)) => self.is_live(&client, &chain).await?,
+        let chain = self.chain(&claims.chain).await?.map(|(_, chain)| chain);
+        // The subject is compared too, because a key that was imported from Keycloak is not Aegis's alone.
+        let is_live = match &chain {
+            Some(chain) => chain.grant.principal == claims.sub && self.is_live(&client, chain).await?,
             // Without a stored chain, only a client credentials token is live, while the client may use that
             // grant.
-            None => client.tokens.client_credentials && claims.chain == client.service_chain(),
+            None => {
+                client.tokens.client_credentials
+                    && claims.chain == client.service_chain()
+                    && claims.sub == client.service_subject()
+            }
         };
-        Ok(is_live.then_some((claims, client)))
+        let grant = chain.map(|chain| chain.grant);
+        Ok(is_live.then_some(LiveAccessToken {
+            claims,
+            client,
+            grant,
+        }))
     }
 
     /// Returns the claims about the user that an access token may read.
     ///
     /// # Errors
     /// [`GrantError::Invalid`] if the token is invalid or does not represent a user.
-    pub async fn user_info(&self, token: &str) -> Result<Claims, GrantError> {
+    pub async fn user_info(&self, token: &str, caller: &Caller) -> Result<Claims, GrantError> {
         let verified = self.verify_live_access_token(token).await?;
-        let (claims, client) = verified.ok_or(GrantError::Invalid)?;
-        let is_client_credentials_token = claims.chain == client.service_chain();
-        if is_client_credentials_token {
+        let LiveAccessToken {
+            claims,
+            client,
+            grant,
+        } = verified.ok_or(GrantError::Invalid)?;
+        if self.realm_name().is_some() && !Scopes::parse(&claims.scope).has("openid") {
             return Err(GrantError::Invalid);
         }
-        Ok(self
-            .user_claims(&client, claims.sub, Scopes::parse(&claims.scope))
-            .await?)
+        let snapshot = self.authorizer().snapshot();
+        let is_in_realm = client.realm.is_some();
+        let Some(mut grant) = grant else {
+            // Keycloak represents a client's own identity as a user.
+            if !is_in_realm {
+                return Err(GrantError::Invalid);
+            }
+            let scopes = client.service_scopes(&claims.scope);
+            let subject = ClaimSubject::service(&snapshot, &client, &scopes, caller.origin.address);
+            return Ok(subject.release(ClaimTarget::Userinfo).claims);
+        };
+        // Keycloak knows only the optional scopes that the token names.
+        if is_in_realm {
+            grant.scope = client.scopes(&claims.scope).to_string();
+        }
+        let subject = self.claim_subject(&snapshot, &client, &grant).await?;
+        Ok(subject.release(ClaimTarget::Userinfo).claims)
     }
 
     /// Introspects a token on behalf of `client`. The subject's claims are included only if the token was
-    /// issued to that client or has it as an audience.
+    /// issued to that client or has it as an audience. A realm calls every other token inactive.
     pub async fn introspect(&self, client: &Client, text: &str) -> Result<Introspection, GrantError> {
-        let issuer = self.expected_issuer(text);
-        if let Some((claims, _)) = self.verify_live_access_token(text).await? {
-            return Ok(self.describe_client_token(client, claims, issuer));
+        if let Some(token) = self.verify_live_access_token(text).await? {
+            return Ok(self.describe_client_token(client, token.claims));
         }
         if let Ok(secret) = Secret::parse(SecretKind::AppRefresh, text) {
             return self.introspect_refresh(client, &secret).await;
         }
-        Ok(self.introspect_cluster_token(text, &issuer))
+        if self.realm_name().is_some() {
+            return Ok(Introspection::default());
+        }
+        Ok(self.introspect_cluster_token(text, &self.expected_issuer(text)))
     }
 
     /// Describes a verified access token of any OAuth client to the client `requester`.
-    fn describe_client_token(
-        &self,
-        requester: &Client,
-        mut claims: ResourceClaims,
-        issuer: String,
-    ) -> Introspection {
+    fn describe_client_token(&self, requester: &Client, mut claims: ResourceClaims) -> Introspection {
         let is_audience = claims.aud.iter().any(|audience| audience == requester.id());
         let is_owner = claims.client_id == requester.id();
         // `claims.subject` holds the claims about the subject: the profile, the roles and the custom claims.
         if !is_audience && !is_owner {
+            if self.realm_name().is_some() {
+                return Introspection::default();
+            }
             claims.subject.clear();
+        }
+        let mut username = self.token_subject_name(claims.sub);
+        if self.realm_name().is_some() {
+            let preferred = claims
+                .subject
+                .get("preferred_username")
+                .and_then(|name| name.as_str());
+            username = preferred.map(str::to_owned).or(username);
+            claims.subject.insert("azp".to_owned(), claims.azp.into());
+            claims.subject.insert(
+                "jti".to_owned(),
+                keycloak::token_id(&claims.chain, &claims.jti).into(),
+            );
         }
         // `Introspection::aud` holds only one audience. A list of several goes with the other claims instead.
         let single_audience = if claims.aud.len() > 1 {
@@ -161,12 +227,12 @@ impl Aegis {
         Introspection {
             active: true,
             sub: Some(claims.sub),
-            username: self.token_subject_name(claims.sub),
+            username,
             client_id: Some(claims.client_id),
             scope: Some(claims.scope),
             aud: single_audience,
             claims: claims.subject,
-            iss: Some(issuer),
+            iss: Some(claims.iss),
             token_type: Some("Bearer"),
             exp: Some(claims.exp),
             iat: Some(claims.iat),
@@ -224,7 +290,7 @@ impl Aegis {
             sub: Some(chain.grant.principal),
             client_id: Some(client.id().to_owned()),
             scope: Some(chain.grant.scope),
-            iss: Some(self.issuer().to_owned()),
+            iss: Some(self.issuer_for(client)),
             exp: Some(chain.end_ms.min(chain.idle_end_ms) / 1000),
             ..Introspection::default()
         })
@@ -257,11 +323,11 @@ impl Aegis {
         // superseded token must end the chain too, because an attacker may hold the current token.
         let chain_handle = if let Ok(secret) = Secret::parse(SecretKind::AppRefresh, text) {
             secret.handle().to_owned()
-        } else if let Some((claims, owner)) = self.verify_live_access_token(text).await? {
-            if claims.chain == owner.service_chain() {
+        } else if let Some(token) = self.verify_live_access_token(text).await? {
+            if token.grant.is_none() {
                 return Err(GrantError::NotRevocable);
             }
-            claims.chain
+            token.claims.chain
         } else if self.is_irrevocable(text).await {
             return Err(GrantError::NotRevocable);
         } else {

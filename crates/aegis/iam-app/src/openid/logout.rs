@@ -43,15 +43,15 @@ impl Aegis {
     /// Verifies an ID token that Aegis has issued, and returns its user (`sub`), client (`aud`) and browser
     /// session (`sid`).
     pub(super) async fn verify_id_token_hint(&self, text: &str) -> Option<IdTokenHint> {
-        let rsa_keys = self.rsa_keys().await;
+        let (issuer, rsa_keys) = match self.claimed_client(text).await.ok()? {
+            Some(claimed) => {
+                let rsa_keys = self.rsa_keys_for(&claimed.client, &claimed.issuer).await.ok()?;
+                (claimed.issuer, rsa_keys)
+            }
+            None => (self.expected_issuer(text), self.rsa_keys().await),
+        };
         let rsa_keys: Vec<_> = rsa_keys.iter().map(AsRef::as_ref).collect();
-        verify_hint(
-            text,
-            self.authorizer().snapshot().keys(),
-            &rsa_keys,
-            &self.expected_issuer(text),
-        )
-        .ok()
+        verify_hint(text, self.authorizer().snapshot().keys(), &rsa_keys, &issuer).ok()
     }
 
     /// Ends the session that an ID token names. The request needs no cookie, so an application's server can

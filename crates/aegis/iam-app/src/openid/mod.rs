@@ -12,20 +12,26 @@
 //! second use shows that the code or token has leaked, and revokes the whole token chain. Only concurrent
 //! refreshes get a grace period of a few seconds.
 
-mod authorize;
+pub(crate) mod authorize;
 mod backchannel;
+pub(crate) mod claim_sources;
 pub(crate) mod claims;
 mod client_device;
+pub(crate) mod client_protocol;
+pub(crate) mod client_scopes;
 pub(crate) mod client_settings;
 pub(crate) mod clients;
-pub(crate) mod custom_claims;
+mod custom_claims;
 pub(crate) mod device;
 pub(crate) mod forward_auth;
 pub(crate) mod grant_error;
 pub(crate) mod introspection;
+pub(crate) mod issuance;
 mod logout;
-mod origins;
-mod resource_tokens;
+pub(crate) mod memberships;
+pub(crate) mod origins;
+mod realm_context;
+pub(crate) mod realms;
 mod rsa_keys;
 pub(crate) mod scopes;
 mod tokens;
@@ -37,5 +43,6 @@ pub use device::{Decision, DeviceError, DeviceSummary};
 pub use forward_auth::{CALLBACK_PATH, ProtectedApplication};
 pub use grant_error::GrantError;
 pub use introspection::Introspection;
+pub use issuance::ClientTokenRequest;
 pub use logout::{LogoutRequest, ValidatedLogout};
 pub use scopes::{SCOPES, Scopes};

@@ -9,16 +9,17 @@
 use std::time::Duration;
 
 use chainfire_client::Retry;
-use hearth_service::clock::{now_ms, now_s};
+use hearth_service::clock::now_ms;
 use hearth_service::error::ApiError;
-use iam_authn::openid::{AppClaims, IdClaims, at_hash, sign_access, sign_id};
 use iam_authn::{Secret, SecretKind, pkce};
 use iam_authz::Subject;
 use iam_client::wire::TokenResponse;
 use uuid::Uuid;
 
 use super::clients::Client;
+use super::custom_claims::ClaimSubject;
 use super::grant_error::GrantError;
+use super::issuance::Issuance;
 use super::scopes::Scopes;
 use crate::aegis::Aegis;
 use crate::audit_log::Audited;
@@ -144,12 +145,15 @@ impl Aegis {
         }
 
         let refresh = Secret::new(SecretKind::AppRefresh, handle, &random_bytes()?);
+        let snapshot = self.authorizer().snapshot();
+        let subject = self.claim_subject(&snapshot, client, grant).await?;
+        self.check_offline_access(&Scopes::parse(&grant.scope), &subject)?;
         let now = now_ms();
         let chain = ChainRecord {
             v: VERSION,
             current: refresh.hash(),
             grant: grant.clone(),
-            offline: Scopes::parse(&grant.scope).has("offline_access"),
+            offline: subject.has_scope("offline_access"),
             idle_end_ms: now + duration_ms(CHAIN_IDLE_TIMEOUT),
             end_ms: now + duration_ms(CHAIN_LIFETIME),
             rotation: None,
@@ -159,7 +163,7 @@ impl Aegis {
             let logout = LogoutRecord {
                 v: VERSION,
                 grant: grant.clone(),
-                issuer: self.issuer().to_owned(),
+                issuer: self.issuer_for(client),
                 session_end_ms: session.end_ms,
                 ended: false,
                 attempts: 0,
@@ -174,7 +178,9 @@ impl Aegis {
         let commit = commit
             .put(chain_key(handle), &chain)
             .audit(&actor, "client.sign-in", &target, &detail);
-        let tokens = self.issue_client_tokens(client, grant, &refresh, nonce).await?;
+        let tokens = self
+            .issue_client_tokens(client, &subject, &refresh, nonce)
+            .await?;
         Ok((tokens, commit))
     }
 
@@ -183,6 +189,7 @@ impl Aegis {
         &self,
         client: &Client,
         token: &str,
+        scope: Option<&str>,
         caller: &Caller,
     ) -> Result<TokenResponse, GrantError> {
         let presented = Secret::parse(SecretKind::AppRefresh, token).map_err(|_| GrantError::Invalid)?;
@@ -209,8 +216,11 @@ impl Aegis {
             }
 
             let no_nonce = None;
+            let snapshot = self.authorizer().snapshot();
+            let grant = self.narrowed_grant(&record.grant, scope);
+            let subject = self.claim_subject(&snapshot, client, &grant).await?;
             let tokens = self
-                .issue_client_tokens(client, &record.grant, &next, no_nonce)
+                .issue_client_tokens(client, &subject, &next, no_nonce)
                 .await?;
             // A retry within the grace period gets the same successor again. That successor is already
             // stored, so there is no rotation to write.
@@ -233,6 +243,21 @@ impl Aegis {
             }
         }
         Err(GrantError::Invalid)
+    }
+
+    /// Returns the grant for the tokens of one refresh. In a realm, a request that names scopes drops the other
+    /// optional ones, as in Keycloak.
+    fn narrowed_grant(&self, grant: &Grant, scope: Option<&str>) -> Grant {
+        let mut grant = grant.clone();
+        if let Some(scope) = scope.filter(|scope| !scope.is_empty() && self.realm_name().is_some()) {
+            let requested = Scopes::parse(scope);
+            let kept = grant
+                .scope
+                .split(' ')
+                .filter(|name| *name == "openid" || requested.has(name));
+            grant.scope = Scopes::from_iter(kept).to_string();
+        }
+        grant
     }
 
     pub(crate) async fn chain(&self, handle: &str) -> Result<Option<(StoredEntry, ChainRecord)>, StoreError> {
@@ -258,12 +283,17 @@ impl Aegis {
     }
 
     /// Returns whether a chain can still issue tokens. It must be unexpired and have a valid grant. Its
-    /// browser session must still exist too, unless the chain has the scope `offline_access`.
+    /// browser session must still exist too, unless the chain has the scope `offline_access` and its user
+    /// still has the role that this scope may require.
     pub(super) async fn is_live(&self, client: &Client, chain: &ChainRecord) -> Result<bool, ApiError> {
         if now_ms() >= chain.end_ms.min(chain.idle_end_ms) || !self.is_grant_valid(client, &chain.grant)? {
             return Ok(false);
         }
-        Ok(chain.offline || self.browser_session(&chain.grant.browser).await?.is_some())
+        let is_offline = chain.offline && {
+            let snapshot = self.authorizer().snapshot();
+            ClaimSubject::user(&snapshot, client, &chain.grant).has_scope("offline_access")
+        };
+        Ok(is_offline || self.browser_session(&chain.grant.browser).await?.is_some())
     }
 
     /// Returns the user as the actor of an audit event.
@@ -308,73 +338,44 @@ impl Aegis {
     async fn issue_client_tokens(
         &self,
         client: &Client,
-        grant: &Grant,
+        subject: &ClaimSubject<'_>,
         refresh: &Secret,
         nonce: Option<&str>,
     ) -> Result<TokenResponse, ApiError> {
-        let settings = self.settings();
-        let lifetime = settings.access_token_lifetime_s;
-        let iat = now_s();
-        let access_claims = AppClaims {
-            iss: self.issuer().to_owned(),
-            sub: grant.principal,
-            aud: self.issuer().to_owned(),
-            exp: iat + lifetime,
-            iat,
-            jti: Uuid::now_v7().to_string(),
-            client_id: client.id().to_owned(),
-            scope: grant.scope.clone(),
-            epoch: grant.epoch,
-            chain: refresh.handle().to_owned(),
-        };
-        let scopes = Scopes::parse(&grant.scope);
-        let user_claims = self.user_claims(client, grant.principal, scopes).await?;
-        // Without audiences, the token is only for Aegis's own endpoints, such as userinfo. With audiences,
-        // it is for the application's APIs, and carries the user's claims.
-        let access_token = if client.tokens.audiences.is_empty() {
-            self.sign_token(|key| sign_access(&access_claims, key))?
-        } else {
-            let mut claims = self.resource_claims(
-                client,
-                access_claims.sub,
-                access_claims.chain,
-                user_claims.clone(),
-            );
-            claims.scope = access_claims.scope;
-            self.sign_for_client(client, |signer| claims.sign(signer)).await?
-        };
-
-        let id_claims = IdClaims {
-            iss: self.issuer(),
-            aud: client.id(),
-            exp: iat + lifetime,
-            iat,
-            auth_time: grant.proof.at_s,
-            // The number of factors.
-            acr: if grant.proof.is_mfa() { "2" } else { "1" },
-            amr: &grant.proof.methods,
-            sid: &grant.browser,
-            nonce,
-            at_hash: at_hash(&access_token),
-            user: user_claims,
-        };
-        let id_token = if scopes.has("openid") {
-            Some(
-                self.sign_for_client(client, |signer| sign_id(&id_claims, signer))
-                    .await?,
-            )
-        } else {
-            None
-        };
+        let issuance = Issuance::new(self, client, subject, refresh.handle().to_owned());
         Ok(TokenResponse {
-            access_token,
-            token_type: "Bearer".to_owned(),
-            expires_in: lifetime,
             refresh_token: Some(refresh.reveal()),
-            id_token,
-            scope: Some(grant.scope.clone()),
-            issued_token_type: None,
+            ..issuance.sign(nonce).await?
         })
+    }
+
+    /// Ends the browser session that a refresh token comes from, and the token's chain.
+    pub(crate) async fn sign_out_by_refresh_token(
+        &self,
+        client: &Client,
+        token: &str,
+        caller: &Caller,
+    ) -> Result<(), GrantError> {
+        let presented = Secret::parse(SecretKind::AppRefresh, token).map_err(|_| GrantError::Invalid)?;
+        let (_, record) = self.chain(presented.handle()).await?.ok_or(GrantError::Invalid)?;
+        // The chain's handle is in every access token, so the token's secret must be right too.
+        let is_valid = record
+            .family()
+            .refresh(&presented, now_ms(), random_bytes()?)
+            .is_some();
+        let grant = &record.grant;
+        if !is_valid || grant.client != client.record.id {
+            return Err(GrantError::Invalid);
+        }
+        if self.browser_session(&grant.browser).await?.is_some() {
+            let actor = self.user_actor(grant.principal, caller);
+            let detail = format!("requested by {}", client.id());
+            self.end_browser_session(grant.principal, &grant.browser, &actor, &detail)
+                .await?;
+        }
+        Ok(self
+            .end_chain(presented.handle(), grant, "client.revoke", caller)
+            .await?)
     }
 }
 
@@ -389,6 +390,7 @@ impl Browser {
             proof: self.proof.clone(),
             scope,
             browser: self.handle.clone(),
+            reuses_session: false,
         }
     }
 }

@@ -30,7 +30,8 @@ pub struct Browser {
 
 impl Browser {
     /// Returns the session ID, which is the suffix of the record's key. It is not secret.
-    pub(crate) fn handle(&self) -> &str {
+    #[must_use]
+    pub fn handle(&self) -> &str {
         &self.handle
     }
 

@@ -5,9 +5,17 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use iam_authn::openid::RsaKey;
 
+use super::clients::{Client, PolicyCache, Realm};
+use crate::store::realm_records::ClientScopeRecord;
+
 /// The OpenID Connect provider's in-memory state on one server.
 #[derive(Default)]
 pub(crate) struct OpenIdState {
+    /// By ID and by name.
+    pub(crate) clients: PolicyCache<Client>,
+    pub(crate) realms: PolicyCache<Arc<Realm>>,
+    /// The scopes that the clients of each realm can have; the empty name stands for no realm.
+    pub(crate) available_scopes: PolicyCache<Arc<[ClientScopeRecord]>>,
     pub(crate) rsa_keys: RsaKeyCache,
     pub(crate) origins: tokio::sync::Mutex<Option<CachedOrigins>>,
     /// Wakes the task that sends logout tokens.

@@ -4,6 +4,7 @@
 mod chainfire;
 mod memory;
 pub mod openid_records;
+pub mod realm_records;
 pub mod records;
 pub(crate) mod rotation_records;
 pub mod trust_records;

@@ -18,6 +18,7 @@ use iam_client::wire::IdTokenAlgorithm;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use super::realm_records::ClientProtocolRecord;
 use super::records::Rotation;
 use crate::seal::Sealed;
 
@@ -196,6 +197,9 @@ pub struct ClientTokensRecord {
     pub claims: Vec<(String, String)>,
     /// The origin of the application behind a reverse proxy.
     pub forward_auth_url: Option<String>,
+    /// Requires the newest feature level, because the previous release drops it.
+    #[serde(skip_serializing_if = "ClientProtocolRecord::is_empty")]
+    pub protocol: ClientProtocolRecord,
 }
 
 /// How and when a user authenticated.
@@ -262,6 +266,9 @@ pub struct Grant {
     pub scope: String,
     /// The handle of the browser session in which the grant was made.
     pub browser: String,
+    /// The user did not authenticate for this grant, but had a session. Only a realm's clients record it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reuses_session: bool,
 }
 
 /// An authorization code.

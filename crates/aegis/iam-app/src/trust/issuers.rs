@@ -93,6 +93,7 @@ impl Aegis {
             address: self.address,
             node_url: node_url(&self.settings().public_url, self.address, host).map(Arc::from),
             issuer: issuer.map(Arc::from),
+            realm: None,
         }
     }
 

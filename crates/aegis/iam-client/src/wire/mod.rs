@@ -21,12 +21,14 @@ mod applications;
 mod audit;
 mod authorization;
 pub mod authzen;
+mod client_scopes;
 mod clients;
 mod condition;
 mod keys;
 mod oauth_clients;
 pub mod people;
 mod providers;
+mod realms;
 pub mod rotation;
 pub mod settings;
 mod sign_ins;
@@ -46,13 +48,17 @@ pub use authorization::{
     NewDeny, NewFolder, NewRole, PermissionSearch, ProjectMove, RoleChange, ScopeSearch, SearchResults,
     SimulatedChange, Simulation, SimulationRequest, SubjectSearch,
 };
+pub use client_scopes::{
+    ClaimTarget, ClaimType, ClientScope, ClientScopeCreate, ClientScopeUpdate, ScopeAssignment, ScopeClaim,
+};
 pub use clients::{ClientSecretRequest, ClientView, NewClient, NewClientSecret, PublicKeys};
 pub use keys::{ApiKeyQuery, ApiKeyView, KeyRotation, NewApiKey, NewApiKeySecret};
 pub use oauth_clients::{
-    ClaimMapping, ClientSettings, IdTokenAlgorithm, OAuthClient, OAuthClientCreate, OAuthClientCredentials,
-    OAuthClientUpdate, RoleMapping,
+    ClaimMapping, ClientProtocol, ClientSettings, IdTokenAlgorithm, OAuthClient, OAuthClientCreate,
+    OAuthClientCredentials, OAuthClientUpdate, RoleMapping, TokenFormat,
 };
 pub use providers::{GroupMapping, IdentityProvider, IdentityProviderSpec, ProviderSettings};
+pub use realms::{Realm, RealmUpdate};
 pub use sign_ins::{SignInKind, SignInView};
 pub use trust::{
     Authorities, AuthorityChange, AuthorityStep, CertificateStatus, IssuerUrl, IssuerView, JWT_TOKEN_TYPE,
@@ -226,7 +232,8 @@ pub struct TokenRequest {
     /// last 15 minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub audience: Option<String>,
-    /// Token exchange: restrict the new token to `ROLE@SCOPE`. Ignored by other grants.
+    /// Token exchange: restrict the new token to `ROLE@SCOPE`. An OAuth client's `client_credentials` grant: its optional
+    /// scopes. Ignored by other grants.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<String>,
 }

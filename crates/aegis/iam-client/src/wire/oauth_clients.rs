@@ -51,9 +51,9 @@ pub struct ClientSettings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(max_items = 20)]
     pub allowed_origins: Option<Vec<String>>,
-    /// Scopes that are added to every request: `profile`, `email` or `groups`.
+    /// Scopes that are added to every request: `profile`, `email`, `groups` or client scopes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(max_items = 3)]
+    #[schema(max_items = 100)]
     pub default_scopes: Option<Vec<String>>,
     /// The URI that receives a logout token when a session ends. Empty for none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -82,6 +82,65 @@ pub struct ClientSettings {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(max_length = 1024)]
     pub forward_auth_url: Option<String>,
+}
+
+/// The layout of a client's ID tokens and access tokens.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum TokenFormat {
+    /// Access tokens follow RFC 9068, and have the type `at+jwt`.
+    #[default]
+    Standard,
+    /// Access tokens have the type `JWT` and the claim `typ: Bearer`, as in Keycloak.
+    Keycloak,
+}
+
+/// The further settings of an OAuth client. In a request, an omitted setting keeps its value or its default.
+// They are not part of `ClientSettings`, because released clients reject a setting that they do not know.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct ClientProtocol {
+    /// The realm that the client belongs to. It can be set only when the client is created.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_length = 255)]
+    pub realm: Option<String>,
+    /// The layout of tokens. Default: `standard`; always `keycloak` in a realm.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token_format: Option<TokenFormat>,
+    /// The client scopes that the client may request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 100)]
+    pub optional_scopes: Option<Vec<String>>,
+    /// The lifetime in seconds of ID tokens, and of access tokens for the application's APIs. 0, the default, stands for the
+    /// cluster's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(maximum = 86400)]
+    pub access_token_lifetime_s: Option<u64>,
+    /// Of a realm's roles, tokens carry only the client's own, `allowed_roles`, and those that its scopes require. Default: false.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restrict_roles: Option<bool>,
+    /// Names of the role groups that tokens may carry despite `restrict_roles`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(max_items = 1000)]
+    pub allowed_roles: Option<Vec<String>>,
+    /// Allow a `*` at the end of the path of redirect and logout URIs. Default: false.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow_wildcard_redirects: Option<bool>,
+    /// Allow `response_mode=fragment`. Default: false.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow_fragment_response: Option<bool>,
+    /// Let the application's pages watch the user's session from a frame (OpenID Connect Session Management). Default: false.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub silent_sign_in: Option<bool>,
+}
+
+impl ClientProtocol {
+    /// Older servers reject a `protocol` field, so a request omits the field if nothing is set.
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
 }
 
 /// Gives the members of a group a role in an application.
@@ -114,7 +173,7 @@ pub struct ClaimMapping {
     #[schema(min_length = 1, max_length = 1024)]
     pub name: String,
     /// `id`, `username`, `email`, `name`, `given-name`, `family-name`, `roles`, `groups`, `groups:PREFIX`, `group-paths`,
-    /// `group-names`, `attribute:KEY`, `attributes:KEY`, `text:TEXT` or `json:JSON`.
+    /// `group-names`, `attribute:KEY`, `attributes:KEY`, `text:TEXT` or `json:JSON`; the guide to client scopes lists more.
     #[schema(min_length = 1, max_length = 1024)]
     pub source: String,
 }
@@ -156,9 +215,16 @@ pub struct OAuthClient {
     /// Whether the secret from before the last rotation is still valid.
     #[serde(default)]
     pub has_old_secret: bool,
-    /// All of its settings.
+    /// Its settings.
     #[serde(default)]
     pub settings: ClientSettings,
+    /// Its further settings.
+    #[serde(default)]
+    pub protocol: ClientProtocol,
+    /// Whether an earlier release imported it from a Keycloak realm. Its tokens may then say more than Keycloak's did, until
+    /// the realm is imported again.
+    #[serde(default)]
+    pub needs_new_import: bool,
 }
 
 impl OAuthClient {
@@ -174,6 +240,8 @@ impl OAuthClient {
             created_ms: client.created_ms,
             has_old_secret: false,
             settings,
+            protocol: ClientProtocol::default(),
+            needs_new_import: false,
         }
     }
 }
@@ -205,6 +273,9 @@ pub struct OAuthClientCreate {
     /// The settings that differ from the defaults.
     #[serde(default, skip_serializing_if = "ClientSettings::is_empty")]
     pub settings: ClientSettings,
+    /// The further settings that differ from the defaults.
+    #[serde(default, skip_serializing_if = "ClientProtocol::is_empty")]
+    pub protocol: ClientProtocol,
 }
 
 impl OAuthClientCreate {
@@ -218,6 +289,7 @@ impl OAuthClientCreate {
             redirect_uris,
             logout_uris: Vec::new(),
             settings: ClientSettings::default(),
+            protocol: ClientProtocol::default(),
         }
     }
 }
@@ -241,6 +313,9 @@ pub struct OAuthClientUpdate {
     /// The settings to change.
     #[serde(default)]
     pub settings: ClientSettings,
+    /// The further settings to change.
+    #[serde(default, skip_serializing_if = "ClientProtocol::is_empty")]
+    pub protocol: ClientProtocol,
 }
 
 /// An OAuth client with its new secret, which is shown only once.

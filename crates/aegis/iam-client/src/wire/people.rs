@@ -384,6 +384,12 @@ pub struct ImportReport {
     /// The OAuth clients of a realm.
     #[serde(default)]
     pub clients: Vec<ImportedItem>,
+    /// The client scopes of a realm.
+    #[serde(default)]
+    pub client_scopes: Vec<ImportedItem>,
+    /// The issuer URL of the realm.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issuer: Option<String>,
     /// What cannot be imported from a realm, each with the reason.
     #[serde(default)]
     pub skipped: Vec<String>,

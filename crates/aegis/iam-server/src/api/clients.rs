@@ -192,3 +192,11 @@ pub(super) async fn get_account_keys(
         .await
         .map(Json)
 }
+
+/// Tells the monitor which clients need a new import, as pairs of realm and client ID.
+pub(super) async fn clients_needing_import(
+    aegis: Aegis,
+    context: OpContext,
+) -> Result<Json<Vec<(String, String)>>, ApiError> {
+    aegis.clients_needing_import(&context).await.map(Json)
+}

@@ -10,6 +10,7 @@ mod audit;
 mod authorities;
 mod authorization;
 mod browser;
+mod client_scopes;
 mod clients;
 mod document;
 mod feature_level;
@@ -20,6 +21,7 @@ mod keys;
 mod listing;
 mod previous_cli;
 mod projects;
+mod realms;
 mod responses;
 mod scim;
 mod sessions;
@@ -90,6 +92,8 @@ fn endpoints() -> OpenApiRouter<Aegis> {
         .routes(routes!(clients::create_client_secret))
         .routes(routes!(clients::get_client_keys, clients::set_client_keys))
         .routes(routes!(clients::get_account_keys, clients::set_account_keys))
+        .merge(client_scopes::endpoints())
+        .merge(realms::endpoints())
         .routes(routes!(keys::list, keys::create))
         .routes(routes!(keys::revoke))
         .routes(routes!(admin::list_bindings, admin::create_binding))
@@ -160,6 +164,7 @@ fn api() -> Api<Aegis> {
             "create_project",
             "create_service_account",
             "create_client",
+            "create_client_scope",
             "add_own_ssh_key",
             "add_user_ssh_key",
             "create_organisation",
@@ -238,6 +243,8 @@ pub fn router(aegis: Aegis, requests: RequestStore, health: Router) -> Router {
         .route("/", get(branding::start_page))
         .route("/internal/stranded", get(projects::list_stranded_projects))
         .route("/internal/directories", get(settings::failing_directories))
+        .route("/internal/outdated-clients", get(clients::clients_needing_import))
+        .route(http::realms::DESCRIPTION_PATH, get(http::realms::description))
         .route("/logo", get(branding::logo));
     let undocumented_routes = health
         .merge(stateful_routes.with_state(aegis.clone()))

@@ -2,6 +2,7 @@
 //! and SCIM.
 
 mod account;
+mod client_scopes;
 mod default_groups;
 mod import;
 mod imported_email;
@@ -10,6 +11,7 @@ mod lifetimes;
 mod links;
 mod mfa;
 mod realm;
+mod realm_tokens;
 mod registration;
 mod samba;
 mod scim;

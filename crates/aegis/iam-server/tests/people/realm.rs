@@ -53,20 +53,29 @@ async fn assert_realm_imported(server: &Server) {
     let id_claims = claims(&tokens.str("/id_token"));
     let access_claims = claims(&tokens.str("/access_token"));
     assert_eq!(id_claims["aud"], "My_App");
-    assert_eq!(access_claims["aud"], json!(["My_App", "api"]));
+    assert_eq!(access_claims["aud"], "api");
 
-    // The ID token, the access token and the userinfo endpoint release the same claims.
-    let user_info = server.get("/oauth2/userinfo", &tokens.str("/access_token")).await;
-    for claim_set in [id_claims, access_claims, user_info.json()] {
+    // The file's mappers, and Keycloak's own for roles, are only for access tokens.
+    assert_eq!(access_claims["org"]["unit"], "R&D");
+    assert_eq!(access_claims["groups"], json!(["/admins", "/staff/Sales – EMEA"]));
+    assert_eq!(
+        access_claims["realm_access"]["roles"],
+        json!(["reader", "writer"])
+    );
+    assert_eq!(
+        access_claims["resource_access"],
+        json!({"My_App": {"roles": ["edit"]}})
+    );
+    let user_info = server
+        .get("/oauth2/userinfo", &tokens.str("/access_token"))
+        .await
+        .json();
+    for claim_set in [&id_claims, &access_claims, &user_info] {
         assert_eq!(claim_set["sub"], MOVED_USER_ID);
         assert_eq!(claim_set["name"], "Jörg");
-        assert_eq!(claim_set["org"]["unit"], "R&D");
-        assert_eq!(claim_set["groups"], json!(["/admins", "/staff/Sales – EMEA"]));
-        assert_eq!(claim_set["realm_access"]["roles"], json!(["reader", "writer"]));
-        assert_eq!(
-            claim_set["resource_access"],
-            json!({"My_App": {"roles": ["edit"]}})
-        );
+    }
+    for name in ["org", "groups", "realm_access", "resource_access"] {
+        assert!(id_claims[name].is_null() && user_info[name].is_null(), "{name}");
     }
 
     // The client's service account keeps its ID and roles.
@@ -121,7 +130,6 @@ async fn a_realm_is_imported_and_exported_with_its_credentials() {
     assert!(server.store.dump() == before_dry_run);
     for note in [
         "`legacy`: not imported",
-        "`/old/*` has a wildcard",
         "mapper `script`",
         "`counter`: a credential",
         "`reset`: no password",
@@ -221,7 +229,10 @@ async fn reimporting_a_realm_applies_its_changes_and_keeps_local_ones() {
     // Both kinds of changes are in effect.
     assert_eq!(sign_in(&server, "moved", NEW_PASSWORD).await.status, 200);
     assert_eq!(sign_in(&server, "reset", PASSWORD).await.status, 200);
-    assert_eq!(api.get("/v1/users/moved").await["groups"], json!(["admins"]));
+    assert_eq!(
+        api.get("/v1/users/moved").await["groups"],
+        json!(["admins", "realm:example"])
+    );
     for name in ["coded", "counter"] {
         assert_eq!(api.get(&format!("/v1/users/{name}")).await["disabled"], true);
     }
@@ -255,21 +266,14 @@ async fn an_import_cannot_take_over_existing_principals_or_revive_credentials() 
     check_reimport_revives_no_credentials(&server, api).await;
 }
 
-/// Another realm cannot claim this realm's users or roles.
+/// Another realm cannot claim this realm's users. The module `realm_tokens` tests its roles.
 async fn check_realms_are_separate(api: Api<'_>) {
     import_realm(api, REALM).await;
     let renamed_realm = REALM.replace("\"example\"", "\"other\"");
     let report = import_realm(api, &renamed_realm).await;
     assert!(outcomes(&report).is_empty());
 
-    let second = json!({"realm": "second", "clients": [{"clientId": "shop"}]});
-    import_realm(api, &second.to_string()).await;
-    assert_eq!(
-        api.get("/v1/clients/shop").await["settings"]["claims"],
-        json!(null),
-        "a client must not get role claims from another realm"
-    );
-    // SCIM cannot create a role either: the name prefix `role:` is reserved for imported roles.
+    // SCIM cannot create a role: the name prefix `role:` is reserved for imported roles.
     api.expect(400, "POST /scim/v2/Groups", json!({"displayName": "role:admin"}))
         .await;
 }

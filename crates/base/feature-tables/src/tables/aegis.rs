@@ -44,6 +44,39 @@ pub const IMPORTED_EMAIL_SIGN_IN: Feature = Feature {
     ],
 };
 
+/// Client scopes, realms and the settings of clients that came with them.
+pub const CLIENT_SCOPES: Feature = Feature {
+    id: "client-scopes",
+    level: FeatureLevel(2),
+    summary: "client scopes, realms and a client's further settings",
+    note: "Until then, an import from Keycloak leaves out the clients. Afterwards, \
+        [import each realm again](moving-from-keycloak.md#realms-from-an-earlier-release).",
+    stored: &[
+        "iam-app::BrowserOptionsRecord",
+        "iam-app::ClientProtocolRecord",
+        "iam-app::ClientScopeRecord",
+        "iam-app::ClientTokensRecord.protocol",
+        "iam-app::Grant.reuses_session",
+        "iam-app::NativeClient.needs_new_import",
+        "iam-app::NativeClient.protocol",
+        "iam-app::NativeClient.service_profile",
+        "iam-app::NativeRealm",
+        "iam-app::RealmKeyRecord",
+        "iam-app::RealmRecord",
+        "iam-app::Role.attributes",
+        "iam-app::ServiceProfileRecord",
+        "iam-client::ClaimTarget",
+        "iam-client::ClaimType",
+        "iam-client::ClientProtocol",
+        "iam-client::ProfileRecord.realm_group",
+        "iam-client::RealmGroup",
+        "iam-client::RealmGroupKind",
+        "iam-client::ScopeAssignment",
+        "iam-client::ScopeClaim",
+        "iam-client::TokenFormat",
+    ],
+};
+
 pub(super) const TABLE: &[Feature] = &[
     FEATURE_LEVEL,
     SIGN_IN_SETTINGS,
@@ -57,6 +90,7 @@ pub(super) const TABLE: &[Feature] = &[
             location `/.hearth/check` from [the guide](forward-auth.md#nginx) again.",
         stored: &["iam-app::LongLinkRecord"],
     },
+    CLIENT_SCOPES,
     Feature {
         id: "cross-certificates",
         level: FeatureLevel::PREVIOUS,

@@ -75,6 +75,13 @@ pub(super) const TABLE: &[Feature] = &[
         stored: &["monitor-core::DnsFacts.lagging_secondaries"],
     },
     Feature {
+        id: "realm-import-finding",
+        level: FeatureLevel::PREVIOUS,
+        summary: "the finding `realm-import-outdated`",
+        note: "`hearth status` reports the clients that the previous release imported from Keycloak.",
+        stored: &["monitor-core::NodeFacts.outdated_clients"],
+    },
+    Feature {
         id: "hypervisor-finding",
         level: FeatureLevel::PREVIOUS,
         summary: "the finding `hypervisor-unavailable`",

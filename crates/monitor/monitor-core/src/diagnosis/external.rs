@@ -1,15 +1,19 @@
 //! Checks of servers outside the cluster: DNS primaries, secondaries and parents, LDAP directories and
 //! notification targets.
 
+use std::collections::BTreeMap;
+
 use crate::checks::{
-    DIRECTORY_UNREACHABLE, DS_PENDING, NOTIFICATION_FAILED, NOTIFY_REJECTED, SECONDARY_BEHIND,
-    XDP_UNAVAILABLE, ZONE_STALE, ZONE_UNSERVED,
+    DIRECTORY_UNREACHABLE, DS_PENDING, NOTIFICATION_FAILED, NOTIFY_REJECTED, REALM_IMPORT_OUTDATED,
+    SECONDARY_BEHIND, XDP_UNAVAILABLE, ZONE_STALE, ZONE_UNSERVED,
 };
 use crate::facts::{ClusterFacts, DnsFacts, ZoneProblem};
 use crate::finding::Finding;
 
 /// Maximum number of zones per project that one check reports for a node.
 const MAX_ZONES: usize = 20;
+/// Maximum number of clients that a finding names.
+const MAX_CLIENTS: usize = 10;
 
 pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     // A restore drill (a trial copy of a cluster) is not expected to reach the original's external servers.
@@ -23,11 +27,28 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
             let fix = format!("check its server, then run `hearth iam directory sync {name}`");
             findings.push(DIRECTORY_UNREACHABLE.finding(&machine.name, cause, fix));
         }
+        check_imported_clients(&node_facts.outdated_clients, findings);
         for (name, reason) in &node_facts.failing_targets {
             let cause = format!("cannot notify {name}: {reason}");
             let fix = "remove the cause, then run `hearth notification target test NAME`";
             findings.push(NOTIFICATION_FAILED.cluster_finding(cause, fix));
         }
+    }
+}
+
+/// Reports each realm whose `clients`, which are pairs of realm and client ID, need a new import.
+fn check_imported_clients(clients: &[(String, String)], findings: &mut Vec<Finding>) {
+    let mut by_realm = BTreeMap::<&str, Vec<&str>>::new();
+    for (realm, client) in clients {
+        by_realm.entry(realm).or_default().push(client);
+    }
+    for (realm, clients) in by_realm {
+        let clients = hearth_text::format::list(&clients, MAX_CLIENTS);
+        let cause = format!(
+            "an earlier release imported the realm {realm}, so these clients may get claims that Keycloak gave only to a role: {clients}"
+        );
+        let fix = "import the realm again with `hearth iam user import`";
+        findings.push(REALM_IMPORT_OUTDATED.cluster_finding(cause, fix));
     }
 }
 

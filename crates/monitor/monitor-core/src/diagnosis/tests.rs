@@ -331,6 +331,9 @@ const FAULTS: &[(&str, &str, Injection)] = &[
     ("directory-unreachable@b", "corp", |cluster| {
         cluster.node(B).failing_directories = Some(vec![("corp".into(), "refused".into())])
     }),
+    ("realm-import-outdated@", "portal", |cluster| {
+        cluster.each_node(|node| node.outdated_clients.push(("example".into(), "portal".into())))
+    }),
     ("notification-failed@", "ops", |cluster| {
         cluster.each_node(|node| node.failing_targets.push(("ops".into(), "refused".into())))
     }),

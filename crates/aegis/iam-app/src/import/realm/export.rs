@@ -13,25 +13,31 @@ use std::sync::Arc;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
 use iam_authz::{Node, Subject};
+use iam_client::records::{RealmGroup, RealmGroupKind};
 use iam_client::wire::people::{UserExport, UserExportOptions};
 use iam_client::{OpContext, Snapshot};
 use serde_json::{Value, json};
 
-use super::clients::{HEARTH_CLIENT_ATTRIBUTE, NativeClient};
 use super::credentials::{write_password, write_totp};
 use super::groups::role_prefix;
+use super::native::{
+    CLIENT_ATTRIBUTE, NativeClient, NativeRealm, ORIGIN_ATTRIBUTE, REALMS_ATTRIBUTE, SCOPES_ATTRIBUTE,
+};
 use super::skipped::Skipped;
 use super::users::{DIRECTORY_ID_ATTRIBUTE, DISPLAY_NAME_ATTRIBUTE, REQUIRE_MFA_ATTRIBUTE};
 use crate::aegis::Aegis;
 use crate::audit_log::actor::AuditActor;
 use crate::import::limits::run_blocking;
+use crate::openid::client_settings::group_name;
 use crate::openid::clients::Client;
+use crate::openid::memberships::is_local_group;
 use crate::password_hash::PasswordHash;
 use crate::policy::checks::{refuse_acting_as, require_administrator};
 use crate::policy::members::{all_groups, direct_groups, group_ids};
 use crate::policy::paths::user_ids;
 use crate::policy::provision::UserSpec;
 use crate::store::Commit;
+use crate::store::realm_records::{ClientScopeRecord, RealmRecord};
 use crate::store::records::{FACTORS, FactorRecord, PASSWORDS, PasswordRecord};
 use crate::store::user_records::{AttributesRecord, USER_DATA};
 
@@ -39,6 +45,8 @@ use crate::store::user_records::{AttributesRecord, USER_DATA};
 struct Export {
     snapshot: Arc<Snapshot>,
     clients: Vec<Client>,
+    realms: Vec<RealmRecord>,
+    client_scopes: Vec<ClientScopeRecord>,
     include_credentials: bool,
     attributes: HashMap<PrincipalId, AttributesRecord>,
     passwords: HashMap<PrincipalId, PasswordRecord>,
@@ -66,6 +74,14 @@ impl Export {
         let mut owner_by_prefix = HashMap::new();
         for client in &self.clients {
             owner_by_prefix.insert(role_prefix(Some(client.id())), Some(client.id().to_owned()));
+        }
+        // A realm also has the roles of clients that were not imported, such as Keycloak's own.
+        let origins =
+            group_ids(self.snapshot.world()).filter_map(|id| self.snapshot.profile(id)?.realm_group.as_ref());
+        for origin in origins {
+            if let RealmGroupKind::Role { client: Some(id), .. } = &origin.kind {
+                owner_by_prefix.insert(role_prefix(Some(id)), Some(id.clone()));
+            }
         }
         owner_by_prefix.insert(role_prefix(None), None);
 
@@ -123,6 +139,58 @@ impl Export {
         self.render_role_names(direct_groups(self.snapshot.world(), &Subject::Group(id)))
     }
 
+    /// Returns an origin for a role that was created here, because the import gives it an ID that no longer
+    /// shows that. An origin has one realm, so the role is lost to tokens if there are several.
+    fn origin_of_local_role(&self, id: PrincipalId) -> Option<RealmGroup> {
+        let role = self.roles.get(&id).filter(|_| is_local_group(id))?;
+        let [realm] = self.realms.as_slice() else {
+            return None;
+        };
+        Some(RealmGroup {
+            realm: realm.name.clone(),
+            kind: RealmGroupKind::Role {
+                client: role.client_id.clone(),
+                name: role.name.clone(),
+            },
+        })
+    }
+
+    fn render_group_attributes(&self, id: PrincipalId) -> Value {
+        let mut attributes = json!({});
+        let profile = self.snapshot.profile(id);
+        if profile.is_some_and(|profile| profile.require_mfa) {
+            attributes[REQUIRE_MFA_ATTRIBUTE] = json!(["true"]);
+        }
+        let stored_origin = profile
+            .and_then(|profile| profile.realm_group.as_deref())
+            .cloned();
+        if let Some(origin) = stored_origin.or_else(|| self.origin_of_local_role(id)) {
+            attributes[ORIGIN_ATTRIBUTE] = json!([json!(origin).to_string()]);
+        }
+        attributes
+    }
+
+    /// Renders the attributes of the whole file. `hearth.export` tells an import that Hearth wrote the file.
+    fn render_file_attributes(&self) -> Value {
+        let native_realm = |record: &RealmRecord| {
+            let mut record = record.clone();
+            if !self.include_credentials {
+                record.keys.clear();
+            }
+            NativeRealm {
+                group: group_name(&self.snapshot, record.users),
+                record,
+            }
+        };
+        let realms = Vec::from_iter(self.realms.iter().map(native_realm));
+        let scopes = Vec::from_iter(self.client_scopes.iter().map(|scope| scope.view(&self.snapshot)));
+        json!({
+            "hearth.export": "1",
+            REALMS_ATTRIBUTE: json!(realms).to_string(),
+            SCOPES_ATTRIBUTE: json!(scopes).to_string(),
+        })
+    }
+
     /// Renders the groups below `parent` recursively. `None` stands for the top level.
     fn render_tree(
         &self,
@@ -136,19 +204,11 @@ impl Export {
                 Some((_, leaf)) if parent.is_some() => leaf,
                 _ => path,
             };
-            let mut attributes = BTreeMap::new();
-            if self
-                .snapshot
-                .profile(id)
-                .is_some_and(|profile| profile.require_mfa)
-            {
-                attributes.insert(REQUIRE_MFA_ATTRIBUTE, ["true"]);
-            }
             json!({
                 "id": id,
                 "name": name,
                 "path": format!("/{path}"),
-                "attributes": attributes,
+                "attributes": self.render_group_attributes(id),
                 "realmRoles": roles["realm"],
                 "clientRoles": roles["client"],
                 "subGroups": self.render_tree(children, Some(id)),
@@ -308,13 +368,22 @@ impl Export {
         if is_restricted {
             warn("is disabled for Keycloak, which ignores allowed groups and required MFA");
         }
-        if !tokens.claims.is_empty() || !tokens.roles.is_empty() || !tokens.audiences.is_empty() {
+        let has_client_scopes = client.client_scope_names().next().is_some();
+        if !tokens.claims.is_empty()
+            || !tokens.roles.is_empty()
+            || !tokens.audiences.is_empty()
+            || has_client_scopes
+        {
             warn("needs mappers in Keycloak for its claims and audiences");
         }
 
         // The full Hearth settings go into one attribute, from which an import into Hearth restores them.
+        let view = client.view(&self.snapshot);
         let hearth_settings = NativeClient {
-            settings: client.view(&self.snapshot).settings,
+            settings: view.settings,
+            protocol: view.protocol,
+            needs_new_import: view.needs_new_import,
+            service_profile: tokens.protocol.service_profile.clone(),
             secrets: if self.include_credentials {
                 record.secrets.clone()
             } else {
@@ -346,7 +415,7 @@ impl Export {
                 "pkce.code.challenge.method": if options.require_pkce { "S256" } else { "" },
                 "oauth2.device.authorization.grant.enabled": options.device_flow.to_string(),
                 "id.token.signed.response.alg": options.algorithm,
-                HEARTH_CLIENT_ATTRIBUTE: json!(hearth_settings).to_string(),
+                CLIENT_ATTRIBUTE: json!(hearth_settings).to_string(),
             },
         })
     }
@@ -375,10 +444,14 @@ impl Export {
         }
         let top_level = None;
         let groups = json!(self.render_tree(&children, top_level));
-        let roles = self.render_roles(
-            self.roles.keys().copied(),
-            |id, name| json!({"id": id, "name": name, "composites": self.render_granted_roles(id)}),
-        );
+        let roles = self.render_roles(self.roles.keys().copied(), |id, name| {
+            json!({
+                "id": id,
+                "name": name,
+                "composites": self.render_granted_roles(id),
+                "attributes": self.render_group_attributes(id),
+            })
+        });
         let clients: Value = self
             .clients
             .iter()
@@ -399,13 +472,13 @@ impl Export {
         }
         let users = users.join(",\n");
 
-        // The users are already text, so the document is assembled as text too. The attribute `hearth.export`
-        // tells an import that Hearth wrote the file.
+        // The users are already text, so the document is assembled as text too.
+        let attributes = self.render_file_attributes();
         let allows_login_with_email = !has_duplicate_emails;
         let mut export = UserExport::default();
         export.document = format!(
             r#"{{"realm": "hearth", "enabled": true, "duplicateEmailsAllowed": {has_duplicate_emails}, "loginWithEmailAllowed": {allows_login_with_email},
-"attributes": {{"hearth.export": "1"}}, "groups": {groups:#}, "roles": {roles:#}, "clients": {clients:#}, "users": [
+"attributes": {attributes}, "groups": {groups:#}, "roles": {roles:#}, "clients": {clients:#}, "users": [
 {users}
 ]}}
 "#
@@ -488,6 +561,8 @@ impl<'a> RealmExporter<'a> {
         let export = Export {
             snapshot,
             clients: self.aegis.all_clients().await?,
+            realms: self.aegis.all_realms().await?,
+            client_scopes: self.aegis.all_client_scopes().await?,
             include_credentials,
             attributes: self
                 .aegis

@@ -2,13 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hearth_service::error::ApiError;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
-use serde_json::Value;
-
-use crate::errors::invalid;
-use crate::import::limits::MAX_USERS;
+use serde_json::{Map, Value};
 
 /// Bounds the recursion through nested authentication flows.
 const MAX_VISITED_FLOWS: usize = 100;
@@ -65,11 +61,25 @@ pub(super) struct Realm {
     pub(super) roles: Roles,
     #[serde(deserialize_with = "or_default")]
     pub(super) clients: Vec<Client>,
-    #[serde(deserialize_with = "or_default")]
-    pub(super) client_scopes: Vec<Scope>,
+    /// Without this field, the realm has Keycloak's built-in scopes.
+    pub(super) client_scopes: Option<Vec<Scope>>,
     /// The default scopes of a client that lists none. The doubled word is Keycloak's.
     #[serde(deserialize_with = "or_default")]
     pub(super) default_default_client_scopes: Vec<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) default_optional_client_scopes: Vec<String>,
+    /// The scope mappings of the realm's roles.
+    #[serde(deserialize_with = "or_default")]
+    pub(super) scope_mappings: Vec<ScopeMapping>,
+    /// The scope mappings of each client's roles.
+    #[serde(deserialize_with = "or_default")]
+    pub(super) client_scope_mappings: ByClient<ScopeMapping>,
+    pub(super) default_role: Option<Role>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) default_roles: Vec<String>,
+    pub(super) access_token_lifespan: Value,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) keycloak_version: String,
     #[serde(deserialize_with = "or_default")]
     pub(super) default_groups: Vec<String>,
     #[serde(deserialize_with = "or_default")]
@@ -82,6 +92,21 @@ pub(super) struct Realm {
     #[serde(deserialize_with = "or_default")]
     pub(super) authentication_flows: Vec<Value>,
     pub(super) password_policy: Option<String>,
+    /// The settings that the import does not keep.
+    #[serde(flatten)]
+    pub(super) other_settings: Map<String, Value>,
+}
+
+/// Roles that a client scope requires, or that a client's tokens may carry.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct ScopeMapping {
+    pub(super) client: Option<String>,
+    /// Before version 4, client scopes were called client templates.
+    #[serde(alias = "clientTemplate")]
+    pub(super) client_scope: Option<String>,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) roles: Vec<String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -168,6 +193,8 @@ pub(super) struct Role {
     pub(super) name: String,
     #[serde(deserialize_with = "or_default")]
     pub(super) composites: Composites,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) attributes: BTreeMap<String, Value>,
 }
 
 #[derive(Default, Deserialize)]
@@ -195,8 +222,7 @@ pub(super) struct Client {
     pub(super) root_url: String,
     #[serde(deserialize_with = "or_default")]
     pub(super) redirect_uris: Vec<String>,
-    #[serde(deserialize_with = "or_default")]
-    pub(super) web_origins: Vec<String>,
+    pub(super) web_origins: Option<Vec<String>>,
     #[serde(deserialize_with = "or_default")]
     pub(super) consent_required: bool,
     pub(super) standard_flow_enabled: Option<bool>,
@@ -215,14 +241,22 @@ pub(super) struct Client {
     #[serde(deserialize_with = "or_default")]
     pub(super) protocol_mappers: Vec<Mapper>,
     pub(super) default_client_scopes: Option<Vec<String>>,
+    pub(super) optional_client_scopes: Option<Vec<String>>,
     #[serde(deserialize_with = "or_default")]
-    pub(super) optional_client_scopes: Vec<String>,
+    pub(super) default_roles: Vec<String>,
+    /// The settings that the import does not keep.
+    #[serde(flatten)]
+    pub(super) other_settings: Map<String, Value>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Scope {
     pub(super) name: String,
+    #[serde(deserialize_with = "or_default")]
+    pub(super) description: String,
+    pub(super) protocol: Option<String>,
+    pub(super) attributes: Value,
     #[serde(deserialize_with = "or_default")]
     pub(super) protocol_mappers: Vec<Mapper>,
 }
@@ -231,11 +265,21 @@ pub(super) struct Scope {
 #[serde(default, rename_all = "camelCase")]
 pub(super) struct Mapper {
     pub(super) name: String,
+    pub(super) protocol: Option<String>,
     pub(super) protocol_mapper: String,
     pub(super) config: Value,
 }
 
+/// Returns whether the `protocol` of a client, a scope or a mapper is OpenID Connect, which is the default.
+pub(super) fn is_openid_connect(protocol: Option<&str>) -> bool {
+    protocol.is_none_or(|protocol| protocol == "openid-connect")
+}
+
 impl Realm {
+    pub(super) fn scopes(&self) -> &[Scope] {
+        self.client_scopes.as_deref().unwrap_or_default()
+    }
+
     /// Returns whether Hearth exported the file. Hearth's client settings and directory IDs are read from
     /// attributes only then, because Keycloak may let users set any attribute.
     pub(super) fn is_hearth_export(&self) -> bool {
@@ -284,129 +328,6 @@ impl Realm {
         }
         false
     }
-
-    /// Returns a warning for each feature of the realm that the import does not carry over. The report puts
-    /// the realm's name before each warning, so "it" is the realm.
-    pub(super) fn unsupported_features(&self) -> Vec<String> {
-        // The federations' mappers as JSON text, which is only searched for the names of two mapper types.
-        let mappers = self
-            .user_federations()
-            .map(|provider| provider["subComponents"].to_string())
-            .collect::<String>();
-        let mut warnings = Vec::new();
-        let mut warn = |text: &str| warnings.push(text.to_owned());
-        if mappers.contains("group-ldap-mapper") || mappers.contains("role-ldap-mapper") {
-            warn(
-                "groups and roles from LDAP arrive as copies, which the directory does not update; see the guide",
-            );
-        }
-        if self.enabled == Some(false) {
-            warn("it is disabled, so its users and clients are too");
-        }
-        let has_only_service_accounts = self
-            .users
-            .iter()
-            .all(|user| user.service_account_client_id.is_some());
-        if has_only_service_accounts {
-            warn("the file has no users; only `kc.sh export` writes them");
-        }
-        if !self.federated_users.is_empty() {
-            warn("users that only a user federation stores are not imported");
-        }
-        if !self.default_groups.is_empty() {
-            warn("default groups do not apply to new users");
-        }
-        if !self.organizations.is_empty() {
-            warn("organizations are not imported");
-        }
-        if self.browser_flow.as_ref().is_some_and(|flow| flow != "browser") {
-            warn("of its sign-in flow, only a second factor for everybody is imported");
-        }
-        if self
-            .password_policy
-            .as_ref()
-            .is_some_and(|policy| !policy.is_empty())
-        {
-            warn("the password policy is not imported");
-        }
-
-        for provider in &self.identity_providers {
-            let name = setting_value(&provider["alias"]);
-            warnings.push(format!(
-                "add the identity provider `{name}` with `hearth iam provider set`"
-            ));
-        }
-
-        for federation in self.user_federations() {
-            let name = setting_value(&federation["name"]);
-            warnings.push(format!(
-                "add the user federation `{name}` with `hearth iam directory set`"
-            ));
-        }
-        warnings
-    }
-}
-
-/// Reads one realm from a list of realms, or from the concatenated files of an export.
-pub(super) fn read(text: &str, requested_realm: Option<&str>) -> Result<Realm, ApiError> {
-    let parsed: Result<Vec<Realm>, _> = if text.trim_start().starts_with('[') {
-        serde_json::from_str(text)
-    } else {
-        serde_json::Deserializer::from_str(text).into_iter().collect()
-    };
-    let not_an_export = |reason: &str| {
-        invalid(format!("the file is not a Keycloak realm export: {reason:.300}"))
-            .hint("create one with `kc.sh export --realm NAME --file FILE`")
-    };
-    let mut files = parsed.map_err(|error| not_an_export(&error.to_string()))?;
-    let names: BTreeSet<_> = files.iter().map(|file| file.realm.clone()).collect();
-    if names.iter().any(|name| !(1..=255).contains(&name.len())) {
-        return Err(not_an_export("it has no valid field `realm`"));
-    }
-
-    // Keycloak's administrative realm, `master`, is the default only if there is no other.
-    let is_chosen = |name: &&String| match requested_realm {
-        Some(requested) => requested == *name,
-        None => names.len() == 1 || *name != "master",
-    };
-    let chosen: Vec<&String> = names.iter().filter(is_chosen).collect();
-    let [name] = chosen[..] else {
-        let names = Vec::from_iter(names).join("`, `");
-        return Err(invalid(format!("the export has the realms `{names:.500}`")).hint("choose one (--realm)"));
-    };
-
-    // Collect the users from all files of the chosen realm.
-    files.retain(|file| file.realm == *name);
-    let users: Vec<_> = files
-        .iter_mut()
-        .flat_map(|file| std::mem::take(&mut file.users))
-        .collect();
-    let federated_users = files
-        .iter_mut()
-        .flat_map(|file| std::mem::take(&mut file.federated_users))
-        .collect();
-    if users.len() > MAX_USERS {
-        return Err(invalid(format!("the realm has more than {MAX_USERS} users")));
-    }
-
-    // Drop the files that held only users. At most one file may remain, which has the rest of the realm.
-    if files.len() > 1 {
-        files.retain(|file| {
-            file.enabled.is_some()
-                || !file.groups.is_empty()
-                || !file.clients.is_empty()
-                || !file.roles.realm.is_empty()
-        });
-    }
-    if files.len() > 1 {
-        return Err(not_an_export("it has the realm twice"));
-    }
-    Ok(Realm {
-        realm: name.clone(),
-        users,
-        federated_users,
-        ..files.pop().unwrap_or_default()
-    })
 }
 
 /// Returns whether this is one of the clients that Keycloak creates for itself.

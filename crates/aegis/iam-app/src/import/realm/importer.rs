@@ -3,25 +3,32 @@
 //! A dry run first plans the import on a copy of the policy snapshot, which holds the users, groups and role
 //! bindings. The plan is then written, unless the caller asked only for the dry run.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use hearth_service::error::ApiError;
 use hearth_types::PrincipalId;
 use iam_authz::Subject;
-use iam_client::wire::people::{ImportOptions, ImportOutcome, ImportReport, ImportedItem};
+use iam_client::wire::people::{ImportOptions, ImportOutcome, ImportReport};
 use iam_client::{OpContext, Snapshot};
 
+use super::clients::RealmPlan;
 use super::dry_run::DryRun;
-use super::file;
+use super::file::{Realm, is_built_in};
 use super::groups::Groups;
+use super::reader;
 use super::skipped::Skipped;
 use crate::aegis::Aegis;
 use crate::import::limits::{limit_invitations, limit_plain_passwords, run_blocking};
 use crate::import::writer::{stored_hash, write_users};
+use crate::mutate::WithRevision;
+use crate::openid::client_settings::require_client_scopes;
 use crate::openid::clients::Client;
 use crate::policy::checks::require_administrator;
 use crate::policy::members::direct_groups;
 use crate::policy::provision::GroupSpec;
+use crate::store::realm_records::{
+    CLIENT_SCOPES, ClientScopeRecord, REALMS, RealmRecord, client_scopes_prefix,
+};
 use crate::store::user_records::{DELETED_PROJECTS, DeletedProjectRecord, USER_DATA};
 use crate::users::admin::Target;
 use crate::users::groups::plan_group;
@@ -89,6 +96,117 @@ impl<'a> RealmImporter<'a> {
         Ok(ids)
     }
 
+    /// Reads the records below `prefix`, by key.
+    async fn stored_records<T: serde::de::DeserializeOwned>(
+        &self,
+        prefix: &str,
+    ) -> Result<HashMap<String, WithRevision<T>>, ApiError> {
+        let mut records = HashMap::new();
+        for stored in self.aegis.store().list(prefix).await? {
+            let record = WithRevision {
+                value: stored.read()?,
+                revision: stored.mod_revision,
+            };
+            records.insert(stored.key, record);
+        }
+        Ok(records)
+    }
+
+    /// Loads what the dry run needs.
+    async fn begin_dry_run<'r>(
+        &self,
+        context: &'r OpContext,
+        realm: &'r Realm,
+        snapshot: &Snapshot,
+        existing_clients: &[Client],
+    ) -> Result<DryRun<'r>, ApiError> {
+        let realms = self.stored_records::<RealmRecord>(REALMS).await?.into_values();
+        let scopes_prefix = if realm.is_hearth_export() {
+            CLIENT_SCOPES.to_owned()
+        } else {
+            client_scopes_prefix(Some(&realm.realm))
+        };
+        let service_accounts = realm
+            .users
+            .iter()
+            .filter_map(|user| Some((user.service_account_client_id.as_deref()?, user)));
+        let existing_scopes = self.stored_records::<ClientScopeRecord>(&scopes_prefix).await?;
+        let mut scope_counts = HashMap::new();
+        for scope in existing_scopes.values() {
+            *scope_counts.entry(scope.value.realm.clone()).or_default() += 1;
+        }
+        let has_realms = require_client_scopes(snapshot).is_ok();
+        Ok(DryRun {
+            context,
+            realm,
+            snapshot: Snapshot::clone(snapshot),
+            skipped: Skipped::default(),
+            // `/import` is the suffix of the keys that hold each user's import record.
+            previous_imports: self.aegis.store().records_by_user(USER_DATA, "/import").await?,
+            reserved_ids: self.reserved_ids(snapshot, existing_clients).await?,
+            accounts: Vec::new(),
+            seen_ids: HashSet::new(),
+            groups: Groups::of(realm, has_realms),
+            service_accounts: service_accounts.collect(),
+            existing_realms: realms.map(|stored| (stored.value.name.clone(), stored)).collect(),
+            existing_scopes,
+            scope_counts,
+            taken_client_names: existing_clients
+                .iter()
+                .map(|client| client.record.name.clone())
+                .collect(),
+            realm_writes: Vec::new(),
+            scope_writes: BTreeMap::new(),
+            client_writes: Vec::new(),
+        })
+    }
+
+    /// Plans the realm's record, its client scopes and its clients.
+    fn plan_applications(
+        &self,
+        dry_run: &mut DryRun<'_>,
+        existing_clients: &[Client],
+        report: &mut ImportReport,
+    ) -> Result<(), ApiError> {
+        let file = dry_run.realm;
+        // The previous release would give the clients' tokens to every user, without their scopes.
+        if let Err(error) = require_client_scopes(&dry_run.snapshot) {
+            for client in file
+                .clients
+                .iter()
+                .filter(|client| !is_built_in(&client.client_id))
+            {
+                let note = format!("not imported: {}; then repeat the import", error.message);
+                dry_run.skipped.add("client", &client.client_id, note);
+            }
+            return Ok(());
+        }
+
+        let mut realm = None;
+        if file.is_hearth_export() {
+            dry_run.restore_realms_and_scopes()?;
+        } else {
+            let record = dry_run.plan_realm()?;
+            report.issuer = Some(record.url(&self.aegis.settings().public_url));
+            let scopes = dry_run.plan_scopes();
+            realm = Some(RealmPlan { record, scopes });
+        }
+        report.clients = dry_run.plan_clients(existing_clients, realm.as_ref());
+        report.client_scopes = dry_run
+            .scope_writes
+            .values()
+            .map(|write| write.item.clone())
+            .collect();
+        let is_open = |client: &Client| {
+            client.record.allowed_groups.is_empty() && client.tokens.protocol.realm.is_none()
+        };
+        if dry_run.client_writes.iter().any(is_open) {
+            let warning = "every user of the cluster can sign in to a client without allowed groups";
+            report.warnings.push(warning.to_owned());
+        }
+        Ok(())
+    }
+
     #[hearth_service::boxed]
     pub(crate) async fn import(
         &self,
@@ -101,26 +219,21 @@ impl<'a> RealmImporter<'a> {
         // impersonate the previous owner of an ID in every application.
         require_administrator(context, &self.aegis.authorizer().snapshot())?;
         let realm_name = options.realm.clone();
-        let realm = run_blocking(move || file::read(&text, realm_name.as_deref())).await?;
+        let (realm, warnings) = run_blocking(move || {
+            let mut warnings = Vec::new();
+            let mut realm = reader::read(&text, realm_name.as_deref(), &mut warnings)?;
+            realm.complete();
+            Ok((realm, warnings))
+        })
+        .await?;
+        report.warnings.extend(warnings);
 
-        // Load what the dry run needs. `/import` is the suffix of the keys that hold each user's import
-        // record.
         let snapshot = self.aegis.authorizer().snapshot();
         let existing_clients = self.aegis.all_clients().await?;
-        let previous_imports = self.aegis.store().records_by_user(USER_DATA, "/import").await?;
-        let reserved_ids = self.reserved_ids(&snapshot, &existing_clients).await?;
-        let mut dry_run = DryRun {
-            context,
-            realm: &realm,
-            snapshot: Snapshot::clone(&snapshot),
-            skipped: Skipped::default(),
-            previous_imports,
-            reserved_ids,
-            accounts: Vec::new(),
-            seen_ids: HashSet::new(),
-            groups: Groups::of(&realm),
-        };
-        for reason in realm.unsupported_features() {
+        let mut dry_run = self
+            .begin_dry_run(context, &realm, &snapshot, &existing_clients)
+            .await?;
+        for reason in realm.unkept_settings() {
             dry_run.skipped.add("realm", &realm.realm, reason);
         }
 
@@ -149,9 +262,9 @@ impl<'a> RealmImporter<'a> {
             .count();
         limit_invitations(options, invitation_count)?;
 
-        // Plan the groups, and then the clients, which refer to them.
+        // Plan the groups, and then the scopes and clients, which refer to them.
         report.groups = dry_run.plan_groups().await;
-        let new_clients = dry_run.plan_clients(&existing_clients, &mut report.clients);
+        self.plan_applications(&mut dry_run, &existing_clients, report)?;
         report.users = dry_run
             .accounts
             .iter()
@@ -159,19 +272,9 @@ impl<'a> RealmImporter<'a> {
             .collect();
 
         if options.dry_run != Some(true) {
-            self.write_realm(&dry_run, &new_clients)
+            self.write_realm(&dry_run)
                 .await
                 .map_err(|error| error.hint("the import is incomplete; repeat it"))?;
-        }
-        report.clients.extend(
-            new_clients
-                .iter()
-                .map(|client| ImportedItem::new(client.id().to_owned(), ImportOutcome::Created)),
-        );
-        if !new_clients.is_empty() {
-            report
-                .warnings
-                .push("every user of the cluster can sign in to a client without allowed groups".to_owned());
         }
         report.skipped = dry_run.skipped.lines();
         Ok(())
@@ -190,9 +293,9 @@ impl<'a> RealmImporter<'a> {
         Ok(())
     }
 
-    /// Writes the planned users, groups and clients in several commits. After a failure, repeating the import
-    /// completes it.
-    async fn write_realm(&self, dry_run: &DryRun<'_>, new_clients: &[Client]) -> Result<(), ApiError> {
+    /// Writes the plan in several commits, each part before those that refer to it. After a failure, repeating
+    /// the import completes it.
+    async fn write_realm(&self, dry_run: &DryRun<'_>) -> Result<(), ApiError> {
         let context = dry_run.context;
         let mut users = Vec::new();
         for account in dry_run.accounts.iter().filter(|account| account.needs_write()) {
@@ -216,11 +319,26 @@ impl<'a> RealmImporter<'a> {
                 .await?;
         }
 
-        for client in new_clients {
-            let detail = format!("{} from the realm {}", client.id(), dry_run.realm.realm);
+        for realm in &dry_run.realm_writes {
             self.aegis
-                .save_client(context, "iam.client.create", client, &detail)
+                .save_realm(context, &realm.value, realm.revision)
                 .await?;
+        }
+        for write in dry_run.scope_writes.values() {
+            if write.item.outcome != ImportOutcome::Unchanged {
+                self.aegis
+                    .save_client_scope(context, &write.scope, write.revision)
+                    .await?;
+            }
+        }
+        for client in &dry_run.client_writes {
+            let action = if client.revision == 0 {
+                "iam.client.create"
+            } else {
+                "iam.client.update"
+            };
+            let detail = format!("{} from the realm {}", client.id(), dry_run.realm.realm);
+            self.aegis.save_client(context, action, client, &detail).await?;
         }
         Ok(())
     }

@@ -1,364 +1,374 @@
-//! Translates a Keycloak client's protocol mappers and client scopes into custom claims and audiences.
+//! Translates Keycloak's protocol mappers into the claims and audiences of a client scope.
 //!
-//! A custom claim has a name and a *source*, such as `email` or `attribute:KEY`. Keycloak's roles are imported
-//! as groups with a name prefix, so a claim that lists roles has the source `groups:PREFIX`.
+//! A mapper that cannot be translated is left out, so tokens say less than Keycloak's and never more. The
+//! exception is a mapper that replaces or removes something: without it, the client must not get tokens.
 
 use std::collections::BTreeSet;
 
-use iam_client::wire::{ClaimMapping, ClientSettings};
+use iam_client::wire::{ClaimTarget, ClaimType, ScopeClaim};
+use serde_json::Value;
 
-use super::file::{Client, Mapper, Realm, setting_value};
-use super::groups::{Groups, role_prefix};
-use crate::openid::custom_claims::{MAX_CLAIMS, check_claim};
+use super::file::{Mapper, is_openid_connect, setting_value};
+use crate::openid::claim_sources::{MAX_CLAIMS, convert};
+use crate::openid::client_scopes::check_scope_claim;
+use crate::openid::client_settings::{MAX_URIS, checked_audience};
 
-/// Claims that Aegis issues anyway, each with its source property in Keycloak.
-const STANDARD_CLAIMS: [(&str, &str); 5] = [
-    ("preferred_username", "username"),
-    ("given_name", "firstName"),
-    ("family_name", "lastName"),
-    ("email", "email"),
-    ("email_verified", "emailVerified"),
-];
-/// The other claims of Keycloak's scope `profile`. Each is imported only if some user has a value for it.
-const PROFILE_CLAIMS: [&str; 10] = [
-    "middle_name",
-    "nickname",
-    "profile",
-    "picture",
-    "website",
-    "gender",
-    "birthdate",
-    "zoneinfo",
-    "locale",
-    "updated_at",
-];
-/// Scopes that are built into Keycloak or Aegis, so the import does not warn about them.
-const BUILT_IN_SCOPES: [&str; 10] = [
-    "openid",
-    "profile",
-    "email",
-    "groups",
-    "roles",
-    "web-origins",
-    "acr",
-    "basic",
-    "role_list",
-    "service_account",
-];
-/// Built-in Keycloak mappers that need no translation.
-const IMPLIED_MAPPERS: [&str; 7] = [
-    "oidc-full-name-mapper",
-    "oidc-sub-mapper",
-    "oidc-acr-mapper",
-    "oidc-amr-mapper",
-    "oidc-allowed-origins-mapper",
-    "oidc-audience-resolve-mapper",
-    "oidc-usersessionmodel-note-mapper",
-];
-/// Optional scopes that Keycloak gives every client, whether or not the client uses them.
-const STOCK_OPTIONAL_SCOPES: [&str; 7] = [
-    "address",
-    "phone",
-    "offline_access",
-    "microprofile-jwt",
-    "organization",
-    "profile",
-    "email",
+/// The members of the claim `address`, each with the usual name of its attribute.
+const ADDRESS_PARTS: [(&str, &str); 6] = [
+    ("street_address", "street"),
+    ("locality", "locality"),
+    ("region", "region"),
+    ("postal_code", "postal_code"),
+    ("country", "country"),
+    ("formatted", "formatted"),
 ];
 
-/// A mapper or claim has no equivalent in Aegis, or exceeds a limit.
+/// A mapper has no equivalent in Aegis, or exceeds a limit.
 struct Untranslatable;
 
-/// Collects the claims, audiences and warnings for one client.
-struct MapperTranslator<'a> {
-    realm: &'a Realm,
-    groups: &'a Groups,
-    client: &'a Client,
-    /// The attributes that at least one user of the realm has.
-    attribute_keys: &'a BTreeSet<&'a str>,
-    claims: Vec<ClaimMapping>,
-    audiences: Vec<String>,
-    notes: Vec<String>,
+/// What mappers do besides adding claims and audiences. It concerns every client that has them.
+#[derive(Clone, Default)]
+pub(super) struct MapperEffects {
+    /// Access tokens have `sub`. Those of Aegis always do.
+    pub(super) adds_subject: bool,
+    /// The names of the claims that list roles.
+    pub(super) role_claims: BTreeSet<String>,
+    /// The mappers that give every token a role.
+    pub(super) fixed_roles: Vec<String>,
+    /// The mappers that replace the subject or a role.
+    pub(super) replacements: Vec<String>,
 }
 
-impl MapperTranslator<'_> {
-    /// Returns whether the client's tokens may carry all of a user's roles (`fullScopeAllowed`), and not only
-    /// the client's own. If the field is unset, Keycloak allows that unless the client requires consent.
-    fn has_full_scope(&self) -> bool {
-        self.client
-            .full_scope_allowed
-            .unwrap_or(!self.client.consent_required)
+impl MapperEffects {
+    pub(super) fn merge(&mut self, other: &Self) {
+        self.adds_subject |= other.adds_subject;
+        self.role_claims.extend(other.role_claims.iter().cloned());
+        self.fixed_roles.extend(other.fixed_roles.iter().cloned());
+        self.replacements.extend(other.replacements.iter().cloned());
+    }
+}
+
+/// The result of translating the mappers of one client scope or client.
+#[derive(Default)]
+pub(super) struct Translation {
+    pub(super) claims: Vec<ScopeClaim>,
+    pub(super) audiences: Vec<String>,
+    pub(super) effects: MapperEffects,
+    /// Keycloak grants such a scope only to the members of an organization.
+    pub(super) is_for_organizations: bool,
+    pub(super) notes: Vec<String>,
+}
+
+impl Mapper {
+    fn setting(&self, key: &str) -> String {
+        setting_value(&self.config[key])
     }
 
-    /// Adds a custom claim. Fails if it is invalid or the claim limit is reached.
-    fn add_claim(&mut self, name: &str, source: &str) -> Result<(), Untranslatable> {
-        if check_claim(name, source).is_err() || self.claims.len() >= MAX_CLAIMS {
-            return Err(Untranslatable);
+    fn is_set(&self, key: &str) -> bool {
+        self.setting(key) == "true"
+    }
+
+    pub(super) fn claim_name(&self) -> String {
+        self.setting("claim.name")
+    }
+
+    /// Returns the audience that an audience mapper adds.
+    pub(super) fn audience(&self) -> String {
+        let client = self.setting("included.client.audience");
+        if client.is_empty() {
+            self.setting("included.custom.audience")
+        } else {
+            client
         }
-        // A `groups:PREFIX` claim lists every group with the prefix. If unrelated local groups have it too,
-        // they would appear in tokens as this realm's roles, so the claim is left out.
-        if let Some(prefix) = source.strip_prefix("groups:")
-            && self
-                .groups
-                .foreign_roles
-                .iter()
-                .any(|role| role.starts_with(prefix))
+    }
+
+    /// Returns the tokens that get the claim. Without a setting of its own, userinfo follows the ID token.
+    fn targets(&self) -> Vec<ClaimTarget> {
+        let is_in_id_token = self.is_set("id.token.claim");
+        let is_in_userinfo = match self.config["userinfo.token.claim"] {
+            Value::Null => is_in_id_token,
+            _ => self.is_set("userinfo.token.claim"),
+        };
+        let targets = [
+            (ClaimTarget::Id, is_in_id_token),
+            (ClaimTarget::Access, self.is_set("access.token.claim")),
+            (ClaimTarget::Userinfo, is_in_userinfo),
+        ];
+        targets
+            .into_iter()
+            .filter(|(_, is_set)| *is_set)
+            .map(|(target, _)| target)
+            .collect()
+    }
+
+    /// Like [`Self::targets`], for the mappers that Keycloak does not apply to userinfo.
+    fn token_targets(&self) -> Vec<ClaimTarget> {
+        let mut targets = self.targets();
+        targets.retain(|target| *target != ClaimTarget::Userinfo);
+        targets
+    }
+
+    /// Like [`Self::targets`], for the mappers that apply only to access tokens, and do so by default.
+    fn access_target(&self) -> Vec<ClaimTarget> {
+        let is_enabled = self.config["access.token.claim"].is_null() || self.is_set("access.token.claim");
+        Vec::from_iter(is_enabled.then_some(ClaimTarget::Access))
+    }
+
+    /// Returns the type to convert to, unless the source's values have it anyway.
+    fn value_type(&self, source_type: ClaimType) -> Option<ClaimType> {
+        let value_type = match self.setting("jsonType.label").as_str() {
+            "String" => ClaimType::String,
+            "long" | "int" => ClaimType::Integer,
+            "boolean" => ClaimType::Boolean,
+            "JSON" => ClaimType::Json,
+            _ => source_type,
+        };
+        (value_type != source_type).then_some(value_type)
+    }
+
+    /// Returns the mapper's claim, with text from `source`.
+    fn claim(&self, source: &str) -> ScopeClaim {
+        let mut claim = ScopeClaim::new(self.claim_name(), source.to_owned());
+        claim.tokens = self.targets();
+        claim.value_type = self.value_type(ClaimType::String);
+        claim
+    }
+}
+
+fn fixed_claim(name: &str, source: &str, tokens: Vec<ClaimTarget>) -> ScopeClaim {
+    let mut claim = ScopeClaim::new(name.to_owned(), source.to_owned());
+    claim.tokens = tokens;
+    claim
+}
+
+/// Translates the mappers of one realm.
+pub(super) struct Translator<'a> {
+    pub(super) realm: &'a str,
+    /// The attributes that at least one group of the realm has.
+    pub(super) group_attributes: BTreeSet<&'a str>,
+}
+
+impl Translator<'_> {
+    pub(super) fn translate(&self, mappers: &[Mapper]) -> Translation {
+        let mut translation = Translation::default();
+        for mapper in mappers
+            .iter()
+            .filter(|mapper| is_openid_connect(mapper.protocol.as_deref()))
         {
-            self.notes.push(format!(
-                "no claim `{name}`: groups named `{prefix}*` exist that are not this realm's"
-            ));
-            return Ok(());
-        }
-        let claim = ClaimMapping::new(name.to_owned(), source.to_owned());
-        if !self.claims.contains(&claim) {
-            self.claims.push(claim);
-        }
-        Ok(())
-    }
-
-    fn add_realm_roles_claim(&mut self, name: &str) -> Result<(), Untranslatable> {
-        if !self.has_full_scope() {
-            return Ok(());
-        }
-        self.add_claim(name, &format!("groups:{}", role_prefix(None)))
-    }
-
-    /// Adds a claim for each client that has roles, or only for the client with the ID `only_client`.
-    /// `${client_id}` in `name_template` stands for the client's ID.
-    fn add_client_roles_claims(
-        &mut self,
-        name_template: &str,
-        only_client: Option<&str>,
-    ) -> Result<(), Untranslatable> {
-        let mut clients = vec![self.client];
-        if self.has_full_scope() {
-            clients.extend(&self.realm.clients);
-        }
-        for client in clients {
-            let id = &client.client_id;
-            let is_selected = only_client.is_none_or(|only_id| only_id == id.as_str());
-            if is_selected && self.groups.has_roles(id) {
-                // A dot in a claim's name nests the claim, so dots in the client's ID are escaped.
-                let name = name_template.replace("${client_id}", &id.replace('.', "\\."));
-                self.add_claim(&name, &format!("groups:{}", role_prefix(Some(id))))?;
+            if self.translate_mapper(mapper, &mut translation).is_err() {
+                let claim = match mapper.protocol_mapper.as_str() {
+                    "oidc-audience-mapper" => "aud".to_owned(),
+                    "oidc-amr-mapper" => "amr".to_owned(),
+                    "oidc-nonce-backwards-compatible-mapper" => "nonce".to_owned(),
+                    _ => mapper.claim_name(),
+                };
+                let mut note = format!(
+                    "the mapper `{:.60}` ({:.60}) is not imported",
+                    mapper.name, mapper.protocol_mapper
+                );
+                if !claim.is_empty() {
+                    note.push_str(&format!(", so tokens lack its `{claim:.100}`"));
+                }
+                translation.notes.push(note);
             }
         }
+        translation
+    }
+
+    /// Adds a claim, unless it is for no token. Fails if it is invalid or the limit is reached.
+    fn add(&self, translation: &mut Translation, mut claim: ScopeClaim) -> Result<(), Untranslatable> {
+        match claim.tokens.len() {
+            0 => return Ok(()),
+            // An empty list stands for all three.
+            3 => claim.tokens.clear(),
+            _ => {}
+        }
+        if check_scope_claim(Some(self.realm), &claim).is_err() || translation.claims.len() >= MAX_CLAIMS {
+            return Err(Untranslatable);
+        }
+        translation.claims.push(claim);
         Ok(())
     }
 
-    /// Translates one mapper. It also succeeds if the mapper needs no claim or audience in Aegis.
-    fn translate_mapper(&mut self, mapper: &Mapper) -> Result<(), Untranslatable> {
-        let config = |key: &str| setting_value(&mapper.config[key]);
-        let claim_name = config("claim.name");
+    fn translate_mapper(&self, mapper: &Mapper, translation: &mut Translation) -> Result<(), Untranslatable> {
         let kind = mapper.protocol_mapper.as_str();
-        let is_enabled_for = |token_kind: &str| config(&format!("{token_kind}.token.claim")) == "true";
-        if IMPLIED_MAPPERS.contains(&kind) || kind.starts_with("saml-") {
-            return Ok(());
-        }
-        // A pairwise mapper gives each client its own `sub` for a user, but Aegis gives all of them the same.
-        if kind.contains("pairwise") {
-            return Err(Untranslatable);
-        }
-        let is_in_any_token = is_enabled_for("id") || is_enabled_for("access") || is_enabled_for("userinfo");
-        if !is_in_any_token {
-            // A mapper that only adds a claim or an audience does nothing if it is enabled for no token. Any
-            // other mapper may still have an effect, which Aegis cannot reproduce.
-            let adds_claim_or_audience = !claim_name.is_empty() || kind == "oidc-audience-mapper";
-            if adds_claim_or_audience {
+        let claim = match kind.trim_start_matches("oidc-").trim_end_matches("-mapper") {
+            "sub" => {
+                translation.effects.adds_subject |= mapper.is_set("access.token.claim");
                 return Ok(());
             }
-            return Err(Untranslatable);
-        }
+            "organization-membership" => {
+                translation.is_for_organizations = true;
+                return Ok(());
+            }
+            "hardcoded-role" => {
+                translation.effects.fixed_roles.push(mapper.name.clone());
+                return Ok(());
+            }
+            "role-name" | "sha256-pairwise-sub" => {
+                translation.effects.replacements.push(mapper.name.clone());
+                return Ok(());
+            }
+            "address" => return self.add_address(mapper, translation),
+            "audience" => return self.add_audience(mapper, translation),
+            "usermodel-attribute" | "usermodel-property" => return self.add_user_field(mapper, translation),
+            "usermodel-realm-role" => {
+                let claim = role_claim(mapper, "realm-roles", "usermodel.realmRoleMapping.rolePrefix")?;
+                translation.effects.role_claims.insert(claim.name.clone());
+                claim
+            }
+            "usermodel-client-role" => {
+                let source = format!(
+                    "client-roles:{}",
+                    mapper.setting("usermodel.clientRoleMapping.clientId")
+                );
+                let claim = role_claim(
+                    mapper,
+                    source.trim_end_matches(':'),
+                    "usermodel.clientRoleMapping.rolePrefix",
+                )?;
+                translation.effects.role_claims.insert(claim.name.clone());
+                claim
+            }
+            "acr" => fixed_claim("acr", "auth-level", mapper.token_targets()),
+            "allowed-origins" => fixed_claim("allowed-origins", "web-origins", mapper.access_target()),
+            "audience-resolve" => fixed_claim("aud", "role-clients", mapper.access_target()),
+            "full-name" => fixed_claim("name", "full-name", mapper.targets()),
+            "session-state" => fixed_claim("session_state", "session-id", mapper.targets()),
+            "group-membership" if mapper.is_set("full.path") => mapper.claim("group-paths"),
+            "group-membership" => mapper.claim("group-names"),
+            "hardcoded-claim" => constant_claim(mapper)?,
+            "usersessionmodel-note" => session_note_claim(mapper)?,
+            _ => return Err(Untranslatable),
+        };
+        self.add_unless_subject(mapper, translation, claim)
+    }
 
-        match kind {
-            "oidc-audience-mapper" => {
-                let mut audience = config("included.client.audience");
-                if audience.is_empty() {
-                    audience = config("included.custom.audience");
-                }
-                if audience.is_empty() {
-                    return Err(Untranslatable);
-                }
-                if is_enabled_for("access") && !self.audiences.contains(&audience) {
-                    self.audiences.push(audience);
-                }
-                Ok(())
+    /// Like [`Self::add`], but notes a claim that would replace `sub` or `azp`.
+    fn add_unless_subject(
+        &self,
+        mapper: &Mapper,
+        translation: &mut Translation,
+        claim: ScopeClaim,
+    ) -> Result<(), Untranslatable> {
+        let effects = &mut translation.effects;
+        match (claim.name.as_str(), claim.source.as_str()) {
+            _ if claim.tokens.is_empty() => {}
+            ("sub", "id") => effects.adds_subject |= claim.tokens.contains(&ClaimTarget::Access),
+            ("sub" | "azp", _) => effects.replacements.push(mapper.name.clone()),
+            ("aud", source) if source != "role-clients" => {
+                let note = format!(
+                    "the mapper `{:.60}` adds to `aud` instead of replacing it",
+                    mapper.name
+                );
+                translation.notes.push(note);
+                return self.add(translation, claim);
             }
-            "oidc-group-membership-mapper" => {
-                let has_full_path = config("full.path") == "true";
-                let source = if has_full_path {
-                    "group-paths"
-                } else {
-                    "group-names"
-                };
-                self.add_claim(&claim_name, source)
-            }
-            "oidc-hardcoded-claim-mapper" => {
-                let encoding = if has_text_value(mapper) { "text" } else { "json" };
-                self.add_claim(&claim_name, &format!("{encoding}:{}", config("claim.value")))
-            }
-            "oidc-usermodel-realm-role-mapper" => {
-                refuse_role_prefix(&config("usermodel.realmRoleMapping.rolePrefix"))?;
-                self.add_realm_roles_claim(&claim_name)
-            }
-            "oidc-usermodel-client-role-mapper" => {
-                refuse_role_prefix(&config("usermodel.clientRoleMapping.rolePrefix"))?;
-                let client_id = config("usermodel.clientRoleMapping.clientId");
-                let only_client = if client_id.is_empty() {
-                    None
-                } else {
-                    Some(client_id.as_str())
-                };
-                self.add_client_roles_claims(&claim_name, only_client)
-            }
-            "oidc-usermodel-property-mapper" | "oidc-usermodel-attribute-mapper" => {
-                self.translate_user_field_mapper(mapper, &claim_name)
-            }
-            _ => Err(Untranslatable),
+            _ => return self.add(translation, claim),
         }
+        Ok(())
+    }
+
+    fn add_address(&self, mapper: &Mapper, translation: &mut Translation) -> Result<(), Untranslatable> {
+        for (member, usual_attribute) in ADDRESS_PARTS {
+            let configured = mapper.setting(&format!("user.attribute.{usual_attribute}"));
+            let attribute = if configured.is_empty() {
+                usual_attribute
+            } else {
+                &configured
+            };
+            let claim = fixed_claim(
+                &format!("address.{member}"),
+                &format!("attribute:{attribute}"),
+                mapper.targets(),
+            );
+            self.add(translation, claim)?;
+        }
+        Ok(())
+    }
+
+    fn add_audience(&self, mapper: &Mapper, translation: &mut Translation) -> Result<(), Untranslatable> {
+        let audience = checked_audience(&mapper.audience()).map_err(|_| Untranslatable)?;
+        if mapper.is_set("access.token.claim") {
+            if translation.audiences.len() >= MAX_URIS {
+                return Err(Untranslatable);
+            }
+            translation.audiences.push(audience.clone());
+        }
+        let id_target = Vec::from_iter(mapper.is_set("id.token.claim").then_some(ClaimTarget::Id));
+        self.add(
+            translation,
+            fixed_claim("aud", &format!("text:{audience}"), id_target),
+        )
     }
 
     /// Translates a mapper that copies a built-in property or a custom attribute of the user into a claim.
-    fn translate_user_field_mapper(
-        &mut self,
-        mapper: &Mapper,
-        claim_name: &str,
-    ) -> Result<(), Untranslatable> {
-        let field = setting_value(&mapper.config["user.attribute"]);
-        let field = field.as_str();
-        if STANDARD_CLAIMS.contains(&(claim_name, field)) {
-            return Ok(());
+    fn add_user_field(&self, mapper: &Mapper, translation: &mut Translation) -> Result<(), Untranslatable> {
+        let field = mapper.setting("user.attribute");
+        let is_property = mapper.protocol_mapper == "oidc-usermodel-property-mapper";
+        let is_list = mapper.is_set("multivalued") && !is_property;
+        let source = match field.as_str() {
+            // Aegis has no list of these.
+            "username" | "email" | "firstName" | "lastName" if is_list => return Err(Untranslatable),
+            "username" => "username".to_owned(),
+            "email" => "email-address".to_owned(),
+            "firstName" => "given-name".to_owned(),
+            "lastName" => "family-name".to_owned(),
+            "id" if is_property => "id".to_owned(),
+            "emailVerified" if is_property => "email-verified".to_owned(),
+            _ if is_property => return Err(Untranslatable),
+            _ if is_list => format!("attributes:{field}"),
+            _ => format!("attribute:{field}"),
+        };
+        let mut claim = mapper.claim(&source);
+        if source == "email-verified" {
+            claim.value_type = mapper.value_type(ClaimType::Boolean);
         }
-        match field {
-            "id" | "username" | "email" => return self.add_claim(claim_name, field),
-            "firstName" => return self.add_claim(claim_name, "given-name"),
-            "lastName" => return self.add_claim(claim_name, "family-name"),
-            _ => {}
+        if self.group_attributes.contains(field.as_str()) && !claim.tokens.is_empty() {
+            let note = format!(
+                "the claim `{:.100}` lacks the values of groups' attributes",
+                claim.name
+            );
+            translation.notes.push(note);
         }
-        // Aegis has no source for Keycloak's other built-in properties.
-        if mapper.protocol_mapper == "oidc-usermodel-property-mapper" {
-            return Err(Untranslatable);
-        }
-
-        // The field is a custom attribute. A stock profile claim for which no user has a value is left out.
-        let is_profile_claim = PROFILE_CLAIMS.contains(&claim_name);
-        if is_profile_claim && !self.attribute_keys.contains(field) {
-            return Ok(());
-        }
-        if !has_text_value(mapper) {
-            return Err(Untranslatable);
-        }
-        let is_multivalued = setting_value(&mapper.config["multivalued"]) == "true";
-        let source = if is_multivalued { "attributes" } else { "attribute" };
-        self.add_claim(claim_name, &format!("{source}:{field}"))
+        self.add_unless_subject(mapper, translation, claim)
     }
 }
 
-/// Fails if a mapper puts a prefix before the role names in its claim, which Aegis cannot do.
-fn refuse_role_prefix(prefix: &str) -> Result<(), Untranslatable> {
-    if prefix.is_empty() {
-        Ok(())
-    } else {
-        Err(Untranslatable)
+fn role_claim(mapper: &Mapper, source: &str, prefix_key: &str) -> Result<ScopeClaim, Untranslatable> {
+    let mut claim = mapper.claim(source);
+    // Keycloak would pick an arbitrary one of the user's roles.
+    if !mapper.is_set("multivalued") && !claim.tokens.is_empty() {
+        return Err(Untranslatable);
     }
+    claim.prefix = Some(mapper.setting(prefix_key)).filter(|prefix| !prefix.is_empty());
+    Ok(claim)
 }
 
-/// Returns whether the mapper's claim is a string, as opposed to a number, a boolean or other JSON.
-fn has_text_value(mapper: &Mapper) -> bool {
-    matches!(
-        setting_value(&mapper.config["jsonType.label"]).as_str(),
-        "" | "String"
-    )
-}
-
-/// Returns the client's default scopes, plus `groups` and `roles` if they are among its optional ones.
-fn scopes_to_import(realm: &Realm, client: &Client, notes: &mut Vec<String>) -> Vec<String> {
-    let mut scopes = match &client.default_client_scopes {
-        Some(scopes) => scopes.clone(),
-        // Keycloak adds its own scopes to a realm that has none.
-        None if realm.client_scopes.is_empty() => ["profile", "email", "roles"].map(str::to_owned).to_vec(),
-        // These are the realm's defaults for a client's default scopes.
-        None => realm.default_default_client_scopes.clone(),
+fn constant_claim(mapper: &Mapper) -> Result<ScopeClaim, Untranslatable> {
+    let mut claim = mapper.claim("");
+    let no_prefix = "";
+    claim.source = match convert(
+        mapper.setting("claim.value").into(),
+        no_prefix,
+        claim.value_type.take(),
+    ) {
+        Value::Null => return Err(Untranslatable),
+        Value::String(text) if !text.is_empty() => format!("text:{text}"),
+        other => format!("json:{other}"),
     };
-
-    for scope in client
-        .optional_client_scopes
-        .iter()
-        .filter(|scope| !STOCK_OPTIONAL_SCOPES.contains(&scope.as_str()))
-    {
-        if matches!(scope.as_str(), "groups" | "roles") {
-            scopes.push(scope.clone());
-        } else {
-            notes.push(format!("the optional scope `{scope:.60}` is not imported"));
-        }
-    }
-    scopes
+    Ok(claim)
 }
 
-/// Derives client settings from a client's mappers and scopes. `attribute_keys` are the attributes that at
-/// least one user has.
-pub(super) fn settings(
-    realm: &Realm,
-    groups: &Groups,
-    attribute_keys: &BTreeSet<&str>,
-    client: &Client,
-    notes: &mut Vec<String>,
-) -> ClientSettings {
-    let mut translator = MapperTranslator {
-        realm,
-        groups,
-        client,
-        attribute_keys,
-        claims: Vec::new(),
-        notes: Vec::new(),
-        audiences: vec![client.client_id.clone()],
-    };
-    let mut scopes = scopes_to_import(realm, client, notes);
-
-    // Translate the client's own mappers and those of its scopes.
-    let shared_scopes = realm
-        .client_scopes
-        .iter()
-        .filter(|scope| scopes.contains(&scope.name));
-    for mapper in client
-        .protocol_mappers
-        .iter()
-        .chain(shared_scopes.flat_map(|scope| &scope.protocol_mappers))
-    {
-        if let Err(Untranslatable) = translator.translate_mapper(mapper) {
-            notes.push(format!(
-                "the mapper `{:.60}` ({:.60}) is not imported",
-                mapper.name, mapper.protocol_mapper
-            ));
+fn session_note_claim(mapper: &Mapper) -> Result<ScopeClaim, Untranslatable> {
+    Ok(match mapper.setting("user.session.note").as_str() {
+        "AUTH_TIME" => {
+            let mut claim = mapper.claim("auth-time");
+            claim.value_type = mapper.value_type(ClaimType::Integer);
+            claim
         }
-    }
-    // If the file defines no scopes, supply the mappers of Keycloak's built-in scope `roles`.
-    if realm.client_scopes.is_empty() && scopes.iter().any(|scope| scope == "roles") {
-        let realm_roles = translator.add_realm_roles_claim("realm_access.roles");
-        let all_clients = None;
-        let client_roles =
-            translator.add_client_roles_claims("resource_access.${client_id}.roles", all_clients);
-        if realm_roles.is_err() || client_roles.is_err() {
-            notes.push(format!("only {MAX_CLAIMS} claims are imported"));
-        }
-    }
-    if !translator.has_full_scope() {
-        notes.push("its tokens have only its own roles; scope mappings are not imported".to_owned());
-    }
-
-    // Aegis keeps only the scopes `profile` and `email`. The mappers of the others were translated above.
-    for scope in &scopes {
-        let is_built_in = BUILT_IN_SCOPES.contains(&scope.as_str());
-        if !is_built_in {
-            notes.push(format!("the scope `{scope:.60}` is not named in tokens"));
-        }
-    }
-    scopes.retain(|scope| matches!(scope.as_str(), "profile" | "email"));
-
-    notes.extend(translator.notes);
-    let mut settings = ClientSettings::default();
-    settings.claims = Some(translator.claims);
-    settings.audiences = Some(translator.audiences);
-    settings.default_scopes = Some(scopes);
-    settings
+        "client_id" | "clientId" => mapper.claim("service-client-id"),
+        "clientHost" | "clientAddress" => mapper.claim("service-address"),
+        _ => return Err(Untranslatable),
+    })
 }

@@ -41,25 +41,23 @@ fn service_groups(snapshot: &Snapshot, client: &Client) -> BTreeSet<PrincipalId>
 impl ProtectedApplication<'_> {
     /// Decides whether a bearer token grants access to the application.
     pub(crate) async fn check_bearer(&self, token: &str) -> Result<BearerDecision, ApiError> {
-        let Some((claims, owner)) = self.aegis.verify_live_access_token(token).await? else {
+        let Some(token) = self.aegis.verify_live_access_token(token).await? else {
             return Ok(BearerDecision::InvalidToken);
         };
-        let is_owner = owner.record.id == self.client.record.id;
-        let is_audience = claims.aud.iter().any(|audience| audience == self.client.id());
+        let is_owner = token.client.record.id == self.client.record.id;
+        let audiences = &token.claims.aud;
+        let is_audience = audiences.iter().any(|audience| audience == self.client.id());
         if !is_owner && !is_audience {
             return Ok(BearerDecision::InvalidToken);
         }
-        if claims.chain == owner.service_chain() {
-            return self.check_client(&owner);
-        }
-
-        let Some((_, chain)) = self.aegis.chain(&claims.chain).await? else {
-            return Ok(BearerDecision::InvalidToken);
+        let Some(user_grant) = token.grant else {
+            return self.check_client(&token.client);
         };
+
         // The user may have signed in to another client, and must also meet this application's rules.
         let grant = Grant {
             client: self.client.record.id,
-            ..chain.grant
+            ..user_grant
         };
         if !self.aegis.is_grant_valid(&self.client, &grant)? {
             return Ok(BearerDecision::Forbidden);

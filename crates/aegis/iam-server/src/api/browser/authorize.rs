@@ -9,6 +9,7 @@ use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_app::http::pages::{PageForm, error_page, page};
+use iam_app::http::realms::with_realm_parameter;
 use iam_app::http::return_to::ReturnTo;
 use iam_app::openid::{AuthorizationOutcome, AuthorizationRequest, AuthorizationStage, Scopes};
 use iam_app::{Aegis, Browser, Caller};
@@ -145,7 +146,11 @@ pub(super) async fn authorize(aegis: Aegis, caller: Caller, headers: HeaderMap, 
         (status = 303, description = "Redirect to the GET endpoint"),
         (status = 400, description = "The form is malformed or too long", content_type = "text/html"),
     ))]
-pub(super) async fn authorize_form(body: Result<String, StringRejection>) -> Response {
+pub(super) async fn authorize_form(aegis: Aegis, body: Result<String, StringRejection>) -> Response {
+    let body = body.map(|query| match aegis.realm_name() {
+        Some(realm) => with_realm_parameter(&query, realm),
+        None => query,
+    });
     redirect_to_get("/oauth2/authorize", body)
 }
 

@@ -10,6 +10,7 @@ use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_app::http::pages::{PageForm, alert_page, error_page, message_page, page, set_cookie};
+use iam_app::http::realms::sign_out_by_refresh_token;
 use iam_app::openid::{LogoutRequest, ValidatedLogout};
 use iam_app::{Aegis, Browser, Caller};
 use serde::{Deserialize, Serialize};
@@ -176,8 +177,15 @@ pub(super) async fn logout(aegis: Aegis, caller: Caller, headers: HeaderMap, uri
 pub(super) async fn logout_form(
     aegis: Aegis,
     caller: Caller,
+    headers: HeaderMap,
     body: Result<String, StringRejection>,
 ) -> Response {
+    if let Ok(form) = &body
+        && let Some(response) = sign_out_by_refresh_token(&aegis, &caller, &headers, form).await
+    {
+        return response;
+    }
+
     // End the hinted session now, because an application's server may not follow the redirect. An invalid
     // request is ignored here; the redirect or the GET endpoint reports it.
     let request = body.as_deref().ok().and_then(parse_query::<LogoutRequest>);
