@@ -406,11 +406,19 @@ pub(super) const PAGES: &[Page] = &[
                 "redirect-uri logout-uri backchannel-logout-uri allowed-origin allow-http forward-auth",
             ),
             (
+                "Browser applications",
+                "allow-wildcard-redirects allow-fragment-response silent-sign-in",
+            ),
+            (
                 "Flows",
                 "public require-pkce device-flow client-credentials service-group",
             ),
-            ("Who may sign in", "allowed-group require-mfa first-party"),
-            ("Tokens", "default-scope audience role claim id-token-algorithm"),
+            ("Who may sign in", "realm allowed-group require-mfa first-party"),
+            (
+                "Tokens",
+                "default-scope optional-scope audience role claim restrict-roles allowed-role token-format id-token-algorithm \
+                 access-token-lifetime",
+            ),
             ("Resetting", "clear revoke-old-secret"),
         ],
         commands: &[

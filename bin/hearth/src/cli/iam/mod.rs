@@ -1,5 +1,6 @@
 //! Arguments of `hearth iam`, `hearth project` and `hearth cluster audit`.
 
+pub(crate) mod client_scopes;
 pub(crate) mod sso;
 pub(crate) mod users;
 
@@ -53,6 +54,12 @@ pub(crate) enum Iam {
     /// Manage OAuth clients (OpenID Connect)
     #[command(subcommand)]
     Client(sso::Client),
+    /// Manage the scopes that OAuth clients can request
+    #[command(subcommand)]
+    ClientScope(client_scopes::ClientScope),
+    /// Manage the realms that were imported from Keycloak
+    #[command(subcommand)]
+    Realm(client_scopes::Realm),
     /// Manage applications that define their own permissions (AuthZEN)
     #[command(subcommand)]
     Application(sso::Application),

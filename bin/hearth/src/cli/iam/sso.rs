@@ -4,7 +4,9 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 use hearth_types::Name;
-use iam_client::wire::{ApplicationResource, GroupMapping, IdTokenAlgorithm};
+use iam_client::wire::{ApplicationResource, GroupMapping, IdTokenAlgorithm, TokenFormat};
+
+use crate::cli::values;
 
 #[derive(Subcommand)]
 pub(crate) enum Client {
@@ -19,7 +21,7 @@ pub(crate) enum Client {
     Create {
         /// Its `client_id`
         name: String,
-        /// Exact redirect URI (repeatable)
+        /// Redirect URI (repeatable)
         #[arg(long, required_unless_present_any = ["device_flow", "client_credentials", "forward_auth"])]
         redirect_uri: Vec<String>,
         /// Post-logout redirect URI (repeatable)
@@ -28,6 +30,9 @@ pub(crate) enum Client {
         /// A public client, which has no secret
         #[arg(long)]
         public: bool,
+        /// Create it in this imported realm, for the realm's users
+        #[arg(long)]
+        realm: Option<String>,
         #[command(flatten)]
         settings: Box<ClientArgs>,
     },
@@ -35,7 +40,7 @@ pub(crate) enum Client {
     Update {
         #[arg(value_parser = parse_client_name)]
         name: Name,
-        /// Exact redirect URI (repeatable)
+        /// Redirect URI (repeatable)
         #[arg(long)]
         redirect_uri: Vec<String>,
         /// Post-logout redirect URI (repeatable)
@@ -95,7 +100,7 @@ pub(crate) struct ClientArgs {
     /// Signature algorithm of ID tokens: RS256 (the default for a new client) or ES256
     #[arg(long, value_name = "ALGORITHM", value_parser = parse_algorithm)]
     pub(crate) id_token_algorithm: Option<IdTokenAlgorithm>,
-    /// Add a scope to every request: profile, email or groups (repeatable)
+    /// Add a scope to every request: profile, email, groups or a client scope (repeatable)
     #[arg(long, value_name = "SCOPE", value_delimiter = ',')]
     pub(crate) default_scope: Vec<String>,
     /// Allow an origin for CORS besides those of the redirect URIs (repeatable)
@@ -122,6 +127,30 @@ pub(crate) struct ClientArgs {
     /// Protect the application at this origin through nginx, Traefik or Caddy
     #[arg(long, value_name = "URL")]
     pub(crate) forward_auth: Option<String>,
+    /// Let the client request this client scope (repeatable)
+    #[arg(long, value_name = "SCOPE", value_delimiter = ',')]
+    pub(crate) optional_scope: Vec<String>,
+    /// Layout of tokens: standard (the default) or keycloak
+    #[arg(long, value_name = "FORMAT", value_parser = parse_token_format)]
+    pub(crate) token_format: Option<TokenFormat>,
+    /// Lifetime of its tokens, such as 5m. 0 stands for the cluster's
+    #[arg(long, value_name = "DURATION", value_parser = values::duration::<u64>)]
+    pub(crate) access_token_lifetime: Option<u64>,
+    /// Of its realm's roles, give tokens only the client's own, the allowed ones, and those that its scopes require
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) restrict_roles: Option<bool>,
+    /// Allow this role despite --restrict-roles (repeatable)
+    #[arg(long, value_name = "GROUP")]
+    pub(crate) allowed_role: Vec<String>,
+    /// Allow a * at the end of the path of redirect and logout URIs
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) allow_wildcard_redirects: Option<bool>,
+    /// Allow response_mode=fragment
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) allow_fragment_response: Option<bool>,
+    /// Let the application's pages watch the user's session from a frame
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pub(crate) silent_sign_in: Option<bool>,
 }
 
 // A setting of an OAuth client that `--clear` can empty.
@@ -138,6 +167,8 @@ pub(crate) enum ClientList {
     Claims,
     ServiceGroups,
     ForwardAuth,
+    OptionalScopes,
+    AllowedRoles,
 }
 
 #[derive(Subcommand)]
@@ -252,6 +283,10 @@ pub(super) fn parse_key_value(text: &str) -> Result<(String, String), &'static s
 fn parse_algorithm(text: &str) -> Result<IdTokenAlgorithm, &'static str> {
     let name = serde_json::Value::String(text.to_ascii_uppercase());
     serde_json::from_value(name).map_err(|_| "expected RS256 or ES256")
+}
+
+fn parse_token_format(text: &str) -> Result<TokenFormat, &'static str> {
+    serde_json::from_value(text.into()).map_err(|_| "expected standard or keycloak")
 }
 
 /// Parses `EXTERNAL=GROUP`. Splits at the last `=`, because a provider may name a group by its LDAP DN.

@@ -4,10 +4,11 @@
 //! derived from the ID.
 
 use anyhow::Result;
-use hearth_types::ErrorKind;
+use hearth_types::{ErrorKind, Name};
+use iam_client::AegisClient;
 use iam_client::wire::{
-    ClaimMapping, ClientSecretRequest, ClientSettings, OAuthClient, OAuthClientCreate, OAuthClientUpdate,
-    RoleMapping,
+    ClaimMapping, ClientProtocol, ClientSecretRequest, ClientSettings, OAuthClient, OAuthClientCreate,
+    OAuthClientUpdate, RoleMapping,
 };
 
 use super::service_accounts::public_keys;
@@ -68,6 +69,31 @@ pub(super) fn display_or_empty<T: ToString>(value: Option<&T>) -> String {
     value.map(T::to_string).unwrap_or_default()
 }
 
+/// Returns the name that a value of an enum has in JSON, or an empty text for `None`.
+pub(super) fn json_name(value: &impl serde::Serialize) -> String {
+    serde_json::json!(value).as_str().unwrap_or_default().to_owned()
+}
+
+/// Converts the options to a change of the further settings.
+fn to_client_protocol(args: &ClientArgs, clear: &[ClientList]) -> Result<ClientProtocol> {
+    let mut protocol = ClientProtocol::default();
+    protocol.token_format = args.token_format;
+    protocol.access_token_lifetime_s = args.access_token_lifetime;
+    protocol.restrict_roles = args.restrict_roles;
+    protocol.allow_wildcard_redirects = args.allow_wildcard_redirects;
+    protocol.allow_fragment_response = args.allow_fragment_response;
+    protocol.silent_sign_in = args.silent_sign_in;
+    protocol.optional_scopes = list_change(
+        args.optional_scope.clone(),
+        clear.contains(&ClientList::OptionalScopes),
+    )?;
+    protocol.allowed_roles = list_change(
+        args.allowed_role.clone(),
+        clear.contains(&ClientList::AllowedRoles),
+    )?;
+    Ok(protocol)
+}
+
 /// Converts the options to a change of settings. `clear` lists the settings that were named with `--clear`.
 fn to_client_settings(args: ClientArgs, clear: &[ClientList]) -> Result<ClientSettings> {
     let mut settings = ClientSettings::default();
@@ -103,6 +129,10 @@ fn to_client_settings(args: ClientArgs, clear: &[ClientList]) -> Result<ClientSe
     Ok(settings)
 }
 
+fn is_client_scope(name: impl AsRef<str>) -> bool {
+    !matches!(name.as_ref(), "profile" | "email" | "groups")
+}
+
 /// Returns whether the options change the contents of the client's tokens.
 fn changes_token_contents(args: &ClientArgs, clear: &[ClientList]) -> bool {
     let token_settings = [
@@ -110,13 +140,42 @@ fn changes_token_contents(args: &ClientArgs, clear: &[ClientList]) -> bool {
         ClientList::Roles,
         ClientList::Claims,
         ClientList::ServiceGroups,
+        ClientList::OptionalScopes,
+        ClientList::AllowedRoles,
     ];
-    !args.audience.is_empty()
+    args.default_scope.iter().any(is_client_scope)
+        || !args.optional_scope.is_empty()
+        || !args.allowed_role.is_empty()
+        || args.token_format.is_some()
+        || args.access_token_lifetime.is_some()
+        || args.restrict_roles.is_some()
+        || !args.audience.is_empty()
         || !args.role.is_empty()
         || !args.claim.is_empty()
         || !args.service_group.is_empty()
         || args.client_credentials.is_some()
         || token_settings.iter().any(|list| clear.contains(list))
+}
+
+/// Returns whether new default scopes would take a client scope from the client, or give it one of its realm.
+async fn replaces_client_scopes(
+    aegis: &AegisClient,
+    name: &Name,
+    args: &ClientArgs,
+    clear: &[ClientList],
+) -> bool {
+    if args.default_scope.is_empty() && !clear.contains(&ClientList::DefaultScopes) {
+        return false;
+    }
+    aegis.oauth_client(name).await.is_ok_and(|client| {
+        client.protocol.realm.is_some()
+            || client
+                .settings
+                .default_scopes
+                .iter()
+                .flatten()
+                .any(is_client_scope)
+    })
 }
 
 fn details(client: &OAuthClient) -> Vec<(&'static str, String)> {
@@ -132,10 +191,11 @@ fn details(client: &OAuthClient) -> Vec<(&'static str, String)> {
         .iter()
         .flatten()
         .map(|mapping| format!("{}={}", mapping.name, mapping.source));
-    // The JSON form is the algorithm's name, such as `RS256`, or null if none is set.
-    let algorithm = serde_json::json!(settings.id_token_algorithm);
+    let protocol = &client.protocol;
+    let lifetime_s = protocol.access_token_lifetime_s.filter(|seconds| *seconds > 0);
     vec![
         ("client id", client_id(client)),
+        ("realm", display_or_empty(protocol.realm.as_ref())),
         ("public", client.public.to_string()),
         ("redirect uris", client.redirect_uris.join(" ")),
         ("logout uris", client.logout_uris.join(" ")),
@@ -146,6 +206,19 @@ fn details(client: &OAuthClient) -> Vec<(&'static str, String)> {
         ("allowed groups", list(&settings.allowed_groups)),
         ("allowed origins", list(&settings.allowed_origins)),
         ("default scopes", list(&settings.default_scopes)),
+        ("optional scopes", list(&protocol.optional_scopes)),
+        ("token format", json_name(&protocol.token_format)),
+        (
+            "access token lifetime",
+            lifetime_s
+                .map(|seconds| format!("{seconds} s"))
+                .unwrap_or_default(),
+        ),
+        (
+            "restrict roles",
+            display_or_empty(protocol.restrict_roles.as_ref()),
+        ),
+        ("allowed roles", list(&protocol.allowed_roles)),
         ("audiences", list(&settings.audiences)),
         ("roles", Vec::from_iter(roles).join(", ")),
         ("claims", Vec::from_iter(claims).join(", ")),
@@ -158,15 +231,33 @@ fn details(client: &OAuthClient) -> Vec<(&'static str, String)> {
             "forward auth",
             display_or_empty(settings.forward_auth_url.as_ref()),
         ),
-        (
-            "id token algorithm",
-            algorithm.as_str().unwrap_or_default().to_owned(),
-        ),
+        ("id token algorithm", json_name(&settings.id_token_algorithm)),
         ("require pkce", display_or_empty(settings.require_pkce.as_ref())),
         ("require mfa", display_or_empty(settings.require_mfa.as_ref())),
         ("first party", display_or_empty(settings.first_party.as_ref())),
         ("device flow", display_or_empty(settings.device_flow.as_ref())),
         ("allow http", display_or_empty(settings.allow_http.as_ref())),
+        (
+            "allow wildcard redirects",
+            display_or_empty(protocol.allow_wildcard_redirects.as_ref()),
+        ),
+        (
+            "allow fragment response",
+            display_or_empty(protocol.allow_fragment_response.as_ref()),
+        ),
+        (
+            "silent sign-in",
+            display_or_empty(protocol.silent_sign_in.as_ref()),
+        ),
+        (
+            "import",
+            if client.needs_new_import {
+                "outdated; import its realm again"
+            } else {
+                ""
+            }
+            .to_owned(),
+        ),
         (
             "old secret",
             if client.has_old_secret { "still valid" } else { "" }.to_owned(),
@@ -188,8 +279,16 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
     // Changing what a client's tokens grant counts as that. So does a new secret or key for a client that can
     // get tokens of its own with the client credentials grant.
     let needs_credentials_token = match &command {
-        Client::Create { settings, .. } => changes_token_contents(settings, &[]),
-        Client::Update { settings, clear, .. } => changes_token_contents(settings, clear),
+        Client::Create { settings, realm, .. } => realm.is_some() || changes_token_contents(settings, &[]),
+        Client::Update {
+            name,
+            settings,
+            clear,
+            ..
+        } => {
+            changes_token_contents(settings, clear)
+                || replaces_client_scopes(&aegis, name, settings, clear).await
+        }
         Client::Secret { name, .. } | Client::Keys { name, .. } => aegis
             .oauth_client(name)
             .await
@@ -212,6 +311,7 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
             redirect_uri,
             logout_uri,
             public,
+            realm,
             settings: args,
         } => {
             // The argument is the client ID. It is sent separately only if it is not a valid name itself.
@@ -223,6 +323,8 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
             }
             request.public = public;
             request.logout_uris = logout_uri;
+            request.protocol = to_client_protocol(&args, &[])?;
+            request.protocol.realm = realm;
             request.settings = to_client_settings(*args, &[])?;
             let created = aegis.create_oauth_client(&request).await?;
             let id = client_id(&created.client);
@@ -241,6 +343,7 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
             update.redirect_uris = list_change(redirect_uri, clear.contains(&ClientList::RedirectUris))?;
             update.logout_uris = list_change(logout_uri, clear.contains(&ClientList::LogoutUris))?;
             update.revoke_old_secret = revoke_old_secret;
+            update.protocol = to_client_protocol(&args, &clear)?;
             update.settings = to_client_settings(*args, &clear)?;
             if update == OAuthClientUpdate::default() {
                 let hint = "`hearth iam client update --help` lists the settings";

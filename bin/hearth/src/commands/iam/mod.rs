@@ -3,6 +3,7 @@
 mod api_keys;
 mod applications;
 mod authorization;
+mod client_scopes;
 mod clients;
 mod duration;
 mod groups;
@@ -10,6 +11,7 @@ mod idempotency;
 mod project_deletion;
 mod projects;
 mod providers;
+mod realms;
 mod roles;
 mod service_accounts;
 mod sessions;
@@ -42,6 +44,8 @@ pub(super) async fn run(env: &Env, command: Iam) -> Result<()> {
         Iam::Project(command) => projects::run(env, command).await,
         Iam::ServiceAccount(command) => service_accounts::run(env, command).await,
         Iam::Client(command) => clients::run(env, command).await,
+        Iam::ClientScope(command) => client_scopes::run(env, command).await,
+        Iam::Realm(command) => realms::run(env, command).await,
         Iam::Application(command) => applications::run(env, command).await,
         Iam::Session(command) => sessions::run(env, command).await,
         Iam::Binding(command) => binding(env, command).await,

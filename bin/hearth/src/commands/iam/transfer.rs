@@ -102,7 +102,11 @@ pub(super) async fn import(env: &Env, path: &Path, options: &ImportOptions) -> R
     env.out.list(&report.users)?;
 
     // Users get a table. The other imported objects get one line for each outcome.
-    for (kind, items) in [("groups and roles", &report.groups), ("clients", &report.clients)] {
+    for (kind, items) in [
+        ("groups and roles", &report.groups),
+        ("client scopes", &report.client_scopes),
+        ("clients", &report.clients),
+    ] {
         for (outcome, label) in [
             (ImportOutcome::Created, "created"),
             (ImportOutcome::Updated, "updated"),
@@ -119,6 +123,9 @@ pub(super) async fn import(env: &Env, path: &Path, options: &ImportOptions) -> R
         }
     }
 
+    if let Some(issuer) = &report.issuer {
+        note(format!("the realm's issuer is {issuer}"));
+    }
     for warning in report.warnings.iter().chain(&report.skipped) {
         note(format!("warning: {warning}"));
     }
