@@ -45,6 +45,17 @@ resource "hearth_group" "staff" {
   require_mfa = var.changed
 }
 
+resource "hearth_client_scope" "orders" {
+  name           = "https://shop.example/orders"
+  audiences      = var.changed ? [] : ["orders-api"]
+  required_roles = [hearth_group.staff.name]
+  assignment     = var.changed ? "optional" : null
+  claims = [
+    { name = "tenant", source = var.changed ? "text:green" : "text:blue" },
+    { name = "level", source = "attribute:level", tokens = ["access"], type = "integer" },
+  ]
+}
+
 resource "hearth_quota" "shop" {
   project      = local.project
   vms          = var.changed ? 5 : 4

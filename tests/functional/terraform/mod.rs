@@ -38,6 +38,7 @@ use self::tofu::Tofu;
 /// at run time.
 const RESOURCES: &[(&str, &str)] = &[
     ("hearth_backup_schedule.snapshots", "shop/snapshots"),
+    ("hearth_client_scope.orders", "https://shop.example/orders"),
     ("hearth_database.orders", "orders"),
     ("hearth_device_mapping.gpu", "gpu"),
     ("hearth_dns_record.front", "shop.example/front/A"),
@@ -268,7 +269,7 @@ fn create(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
 /// Sets `changed`, which must update resources in place and replace none.
 fn change(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     tofu.write("changed.auto.tfvars", "changed = true")?;
-    let updated = "database.orders device_mapping.gpu dns_record.mail dns_record.text dns_zone.shop \
+    let updated = "client_scope.orders database.orders device_mapping.gpu dns_record.mail dns_record.text dns_zone.shop \
                    floating_ip.web group.staff image.blank ip_pool.public load_balancer.web network.backend \
                    quota.shop security_group.db security_group.web user.grace vm.spare vm.web vm_nic.shared \
                    volume.data";
@@ -325,6 +326,16 @@ fn check_changes_applied(platform: &Platform) -> Result<()> {
             ("vm show standby", "/floating_ips/0/name", json!("web")),
             ("security-group show db", "/rules/1/peer", json!("web")),
             ("iam user show grace@example.com", "/disabled", json!(true)),
+            (
+                "iam client-scope show https://shop.example/orders",
+                "/claims/0/source",
+                json!("text:green"),
+            ),
+            (
+                "iam client-scope show https://shop.example/orders",
+                "/audiences",
+                json!([]),
+            ),
             (
                 "iam group show staff",
                 "/members",
