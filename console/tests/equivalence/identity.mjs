@@ -72,6 +72,12 @@ const client = {
     'hearth iam client create wiki --redirect-uri https://wiki.test/back --allowed-group staff --default-scope email',
   after: 'hearth iam client delete wiki',
 };
+const clientScope = {
+  form: 'identity/editScope',
+  page: '/clients?tab=scopes',
+  read: '/v1/client-scopes/orders:read',
+  after: 'hearth iam client-scope delete orders:read',
+};
 const role = {
   form: 'identity/RoleForm',
   page: '/roles',
@@ -330,6 +336,37 @@ export const cases = [
       'Let the client get tokens for itself': true,
       'Groups of those tokens': 'staff',
     },
+  },
+  {
+    ...client,
+    form: 'identity/ClientForm',
+    open: [['Edit', 'wiki']],
+    fields: { 'Token format': 'keycloak', 'Token lifetime (s)': '120', 'Allow responses in the URL’s fragment': true },
+  },
+  {
+    ...clientScope,
+    open: ['Create scope'],
+    fields: {
+      Name: 'orders:read',
+      Claims: 'tenant=text:a=b\n{"name":"level","source":"attribute:level","type":"integer"}',
+      Audiences: 'orders',
+      'Required roles': 'staff',
+    },
+  },
+  {
+    ...clientScope,
+    before: 'hearth iam client-scope create orders:read --audience orders',
+    open: [['Edit', 'orders:read']],
+    fields: { Audiences: '', Description: 'Reads orders' },
+  },
+  {
+    form: 'identity/editRealm',
+    page: '/clients?tab=realms',
+    before: `echo '{"realm": "shop"}' > shop.json; hearth iam user import shop.json`,
+    open: [['Edit', 'shop']],
+    fields: { 'Issuer in Keycloak': 'https://sso.test/realms/shop' },
+    read: '/v1/realms/shop',
+    after: 'hearth iam realm delete shop',
   },
   { ...client, form: 'identity/RotateSecret', open: [['Rotate secret', 'wiki']] },
   { ...role, open: ['Create role'], fields: { Name: 'starter', 'Find permissions': 'vmc.vm.st', start: true } },

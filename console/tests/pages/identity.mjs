@@ -153,6 +153,17 @@ async function credentials(t, ui) {
     await ui.act('Delete', 'wiki', 'Delete client', { confirm: 'wiki' });
     await assert.rejects(t.hearth('iam', 'client', 'show', 'wiki'));
   });
+
+  await t.step('create, change and delete a client scope', async () => {
+    await t.open('/clients?tab=scopes');
+    await ui.create('Create scope', { Name: 'orders:read', Claims: 'tenant=text:blue', 'Required roles': 'ops' });
+    await ui.act('Edit', 'orders:read', 'Save', { Audiences: 'orders' });
+    await ui.look();
+    const scope = await t.json('iam', 'client-scope', 'show', 'orders:read');
+    assert.deepEqual([scope.audiences, scope.required_roles], [['orders'], ['ops']]);
+    await ui.act('Delete', 'orders:read', 'Delete scope');
+    await ui.shows('No client scopes');
+  });
 }
 
 async function cleanUp(t, ui) {

@@ -10,10 +10,12 @@ import {
   ConfirmDialog,
   Copyable,
   FormDialog,
+  Notice,
   Page,
   Properties,
   RadioGroup,
   Table,
+  Tabs,
   TextArea,
   TextField,
   Time,
@@ -36,8 +38,10 @@ import {
   type Closable,
   type Settings,
 } from '../shared';
+import { ClientScopes } from './ClientScopes';
 import { editPublicKeys } from './principals';
 import { groupsQuery } from './queries';
+import { Realms } from './Realms';
 
 type Client = Aegis['ClientView'];
 
@@ -123,15 +127,46 @@ const TOKENS: Settings<Aegis['ClientSettings']> = {
   },
 };
 
+const FURTHER: Settings<Aegis['ClientProtocol']> = {
+  optional_scopes: {
+    label: 'Optional scopes',
+    kind: 'list',
+    hint: 'The client scopes that it may request.',
+    flag: 'optional-scope',
+    clear: flag('clear', 'optional-scopes'),
+  },
+  token_format: { label: 'Token format', options: ['standard', 'keycloak'], required: 'once-set' },
+  access_token_lifetime_s: {
+    label: 'Token lifetime (s)',
+    kind: 'number',
+    hint: '0 stands for the cluster’s.',
+    required: 'once-set',
+    flag: (seconds) => flag('access-token-lifetime', String(seconds)),
+  },
+};
+
+const REALM_ROLES: Settings<Aegis['ClientProtocol']> = {
+  restrict_roles: { label: 'Limit the realm’s roles in its tokens', kind: 'checkbox' },
+  allowed_roles: {
+    label: 'Roles that pass that limit',
+    kind: 'lines',
+    hint: 'One group per line. Its own roles, and those that its scopes require, always pass.',
+    flag: 'allowed-role',
+    clear: flag('clear', 'allowed-roles'),
+  },
+};
+
+const BROWSER: Settings<Aegis['ClientProtocol']> = {
+  allow_wildcard_redirects: { label: 'Allow * at the end of a URI’s path', kind: 'checkbox' },
+  allow_fragment_response: { label: 'Allow responses in the URL’s fragment', kind: 'checkbox' },
+  silent_sign_in: { label: 'Let its pages watch the session from a frame', kind: 'checkbox' },
+};
+
 const clientIdOf = (client: Client) => client.client_id || client.name;
 const typeOf = (client: Client) => (client.public ? 'public' : 'confidential');
 const paramsOf = (client: string) => ({ path: { client } });
 
 export function Clients() {
-  const query = useQuery({
-    queryKey: ['clients'],
-    queryFn: () => listAll((query) => aegis.GET('/v1/clients', { params: { query } })),
-  });
   return (
     <Page
       title="OAuth clients"
@@ -142,6 +177,30 @@ export function Clients() {
         </Button>
       }
     >
+      <Tabs
+        tabs={[
+          { id: 'clients', label: 'Clients', content: <ClientList /> },
+          { id: 'scopes', label: 'Client scopes', content: <ClientScopes /> },
+          { id: 'realms', label: 'Realms', content: <Realms /> },
+        ]}
+      />
+    </Page>
+  );
+}
+
+function ClientList() {
+  const query = useQuery({
+    queryKey: ['clients'],
+    queryFn: () => listAll((query) => aegis.GET('/v1/clients', { params: { query } })),
+  });
+  const outdated = query.data?.filter((client) => client.needs_new_import).map(clientIdOf) ?? [];
+  return (
+    <>
+      {outdated.length > 0 && (
+        <Notice tone="warning" title="Import the realm of these clients again">
+          An earlier release imported {outdated.join(', ')}. Their tokens may have claims that Keycloak gave only to a role.
+        </Notice>
+      )}
       <Table
         label="clients"
         query={query}
@@ -158,6 +217,7 @@ export function Clients() {
             cell: (client) => <TextButton onClick={() => showClient(client)}>{clientIdOf(client)}</TextButton>,
           },
           { header: 'Type', value: typeOf },
+          { header: 'Realm', secondary: true, value: (client) => client.protocol?.realm ?? '' },
           {
             header: 'Redirect URIs',
             secondary: true,
@@ -173,12 +233,12 @@ export function Clients() {
         ]}
         rowActions={clientActions}
       />
-    </Page>
+    </>
   );
 }
 
 function showClient(client: Client) {
-  const { settings = {} } = client;
+  const { settings = {}, protocol = {} } = client;
   openDetails(
     client.name,
     <Properties
@@ -189,6 +249,10 @@ function showClient(client: Client) {
         ['Sign-out URIs', <Chips items={client.logout_uris} />],
         ['Allowed groups', settings.allowed_groups?.length ? <Chips items={settings.allowed_groups} /> : 'All users'],
         ...SWITCHES.map(([key, label]): [string, string] => [label, settings[key] ? 'Yes' : 'No']),
+        ['Realm', protocol.realm],
+        ['Token format', protocol.token_format],
+        ['Default scopes', <Chips items={settings.default_scopes} />],
+        ['Optional scopes', <Chips items={protocol.optional_scopes} />],
         ['Audiences', <Chips items={settings.audiences} />],
         ['Roles', <Chips items={roleLines(settings.roles)} />],
         ['Claims', <Chips items={claimLines(settings.claims)} />],
@@ -286,12 +350,29 @@ function ClientForm({ existing, onClose }: { existing?: Client } & Closable) {
   const { name, groups, switches } = values;
   const protocol = useSettings(PROTOCOL, old);
   const tokens = useSettings(TOKENS, old);
+  const oldProtocol = existing?.protocol ?? {};
+  const further = useSettings<Aegis['ClientProtocol']>(
+    {
+      realm: !existing && { label: 'Realm', hint: 'An imported realm. Only its users can then sign in.' },
+      ...FURTHER,
+      ...(oldProtocol.realm && REALM_ROLES),
+    },
+    oldProtocol,
+  );
+  const browser = useSettings(BROWSER, oldProtocol);
   const isPublic = values.type === 'public';
   const known = useQuery(groupsQuery).data?.map((group) => group.display_name ?? group.name) ?? [];
   const body = {
     redirect_uris: lines(values.redirects),
     logout_uris: lines(values.logouts),
-    settings: { ...switches, ...protocol.changes, ...tokens.changes, allowed_groups: groups },
+    settings: {
+      ...switches,
+      ...protocol.changes,
+      ...tokens.changes,
+      // A new client of a realm admits the realm's users, unless the request names groups.
+      ...((existing || groups.length > 0) && { allowed_groups: groups }),
+    },
+    ...((further.isChanged || browser.isChanged) && { protocol: { ...further.changes, ...browser.changes } }),
   };
   const list = (option: string, items: string[]) =>
     existing && items.length === 0 ? flag('clear', `${option}s`) : flag(option, items);
@@ -302,6 +383,8 @@ function ClientForm({ existing, onClose }: { existing?: Client } & Closable) {
     list('allowed-group', groups),
     protocol.changeFlags,
     tokens.changeFlags,
+    further.changeFlags,
+    browser.changeFlags,
     Object.entries(switches).map(([key, on]) => boolFlag(key.replace('_', '-'), !!on)),
   ];
   return (
@@ -348,7 +431,11 @@ function ClientForm({ existing, onClose }: { existing?: Client } & Closable) {
           {...bind('groups')}
         />
       )}
-      <Advanced title="Tokens and claims">{tokens.fields}</Advanced>
+      <Advanced title="Tokens and claims">
+        {tokens.fields}
+        {further.fields}
+      </Advanced>
+      <Advanced title="Browser applications">{browser.fields}</Advanced>
       <Advanced>
         <TextArea
           label="Sign-out URIs"

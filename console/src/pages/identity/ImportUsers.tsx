@@ -27,6 +27,8 @@ function Report({ report }: { report: Aegis['ImportReport'] }) {
         items={[
           ['Users', count(report.users)],
           !!report.groups?.length && ['Groups', count(report.groups)],
+          !!report.client_scopes?.length && ['Client scopes', count(report.client_scopes)],
+          !!report.issuer && ['Issuer', report.issuer],
           !!report.clients?.length && ['OAuth clients', count(report.clients)],
         ]}
       />
