@@ -198,7 +198,8 @@ function ClientList() {
     <>
       {outdated.length > 0 && (
         <Notice tone="warning" title="Import the realm of these clients again">
-          An earlier release imported {outdated.join(', ')}. Their tokens may have claims that Keycloak gave only to a role.
+          An earlier release imported {outdated.join(', ')}. Their tokens may have claims that Keycloak gave only to a
+          role.
         </Notice>
       )}
       <Table

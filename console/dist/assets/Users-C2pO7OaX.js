@@ -1,1 +1,0 @@
-export{t as Users}from"./Users-C-_Zk7yP.js";
