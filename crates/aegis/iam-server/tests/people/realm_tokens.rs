@@ -436,3 +436,21 @@ async fn the_last_value_of_a_repeated_key_counts() {
     );
     assert_eq!(import(api, "", r#"{"realm": "x", "users": 7}"#).await.status, 400);
 }
+
+#[tokio::test]
+async fn an_audience_opens_no_protected_application_outside_the_realm() {
+    let (server, root) = bootstrapped().await;
+    let api = Api::new(&server, &root);
+    let mut file = realm_file("shop", "ana", "billing");
+    file["scopeMappings"] = json!([]);
+    import_file(api, &file).await;
+    let payroll = RelyingParty::confidential(&server, &root, "payroll-api").await;
+    let settings = json!({"forward_auth_url": "https://wiki.example", "first_party": true});
+    payroll.configure(&server, &root, settings).await;
+
+    let grant = [("grant_type", "client_credentials")];
+    let tokens = imported_client("billing").token(&server, &grant).await;
+    let token = tokens.str("/access_token");
+    assert_eq!(claims(&token)["aud"], "payroll-api");
+    assert_eq!(server.get("/forward-auth/payroll-api", &token).await.status, 401);
+}

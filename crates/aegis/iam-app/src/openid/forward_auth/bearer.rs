@@ -46,7 +46,9 @@ impl ProtectedApplication<'_> {
         };
         let is_owner = token.client.record.id == self.client.record.id;
         let audiences = &token.claims.aud;
-        let is_audience = audiences.iter().any(|audience| audience == self.client.id());
+        // An audience names an application of the token's own realm.
+        let is_same_realm = token.client.tokens.protocol.realm == self.client.tokens.protocol.realm;
+        let is_audience = is_same_realm && audiences.iter().any(|audience| audience == self.client.id());
         if !is_owner && !is_audience {
             return Ok(BearerDecision::InvalidToken);
         }
