@@ -67,7 +67,7 @@ fn check_xdp(node: &str, dns: &DnsFacts, findings: &mut Vec<Finding>) {
 
 /// Returns the first `MAX_ZONES` problems of each project.
 fn limit_per_project(problems: &[ZoneProblem]) -> impl Iterator<Item = &ZoneProblem> {
-    let mut counts = std::collections::BTreeMap::new();
+    let mut counts = BTreeMap::new();
     problems.iter().filter(move |problem| {
         let count = counts.entry(problem.project.clone()).or_insert(0);
         *count += 1;
