@@ -109,12 +109,64 @@ func (c *Client) UpdateServiceAccount(ctx context.Context, project string, accou
 	return call[ServiceAccountView](ctx, c, request{service: "aegis", method: "PATCH", path: []string{"v1", "projects", project, "service-accounts", account}, body: body})
 }
 
+// CreateClientScope calls POST /v1/client-scopes.
+func (c *Client) CreateClientScope(ctx context.Context, body ClientScopeCreate) (*ClientScope, error) {
+	return call[ClientScope](ctx, c, request{service: "aegis", method: "POST", path: []string{"v1", "client-scopes"}, body: body})
+}
+
+// GetClientScope calls GET /v1/client-scopes/{scope}.
+func (c *Client) GetClientScope(ctx context.Context, scope string) (*ClientScope, error) {
+	return call[ClientScope](ctx, c, request{service: "aegis", method: "GET", path: []string{"v1", "client-scopes", scope}})
+}
+
+// UpdateClientScope calls PATCH /v1/client-scopes/{scope}.
+func (c *Client) UpdateClientScope(ctx context.Context, scope string, body ClientScopeUpdate) (*ClientScope, error) {
+	return call[ClientScope](ctx, c, request{service: "aegis", method: "PATCH", path: []string{"v1", "client-scopes", scope}, body: body,
+		writeBack: &writeBack{[]string{"v1", "client-scopes", scope}, []part{{"claims", "claims", known[[]ScopeClaim]}}}})
+}
+
+// DeleteClientScope calls DELETE /v1/client-scopes/{scope}.
+func (c *Client) DeleteClientScope(ctx context.Context, scope string) error {
+	return c.do(ctx, request{service: "aegis", method: "DELETE", path: []string{"v1", "client-scopes", scope}}, nil)
+}
+
 type BindingView struct {
 	ID        string     `json:"id"`
 	Subject   string     `json:"subject"`
 	Role      string     `json:"role"`
 	On        string     `json:"on"`
 	Condition *Condition `json:"condition,omitzero"`
+}
+
+type ClientScope struct {
+	Name                string       `json:"name"`
+	Realm               *string      `json:"realm,omitzero"`
+	Description         string       `json:"description"`
+	Claims              []ScopeClaim `json:"claims"`
+	Audiences           []string     `json:"audiences"`
+	RequiredRoles       []string     `json:"required_roles"`
+	Assignment          string       `json:"assignment"`
+	IncludeInTokenScope bool         `json:"include_in_token_scope"`
+}
+
+type ClientScopeCreate struct {
+	Name                string       `json:"name"`
+	Realm               *string      `json:"realm,omitzero"`
+	Description         *string      `json:"description,omitzero"`
+	Claims              []ScopeClaim `json:"claims,omitzero"`
+	Audiences           []string     `json:"audiences,omitzero"`
+	RequiredRoles       []string     `json:"required_roles,omitzero"`
+	Assignment          *string      `json:"assignment,omitzero"`
+	IncludeInTokenScope *bool        `json:"include_in_token_scope,omitzero"`
+}
+
+type ClientScopeUpdate struct {
+	Description         *string      `json:"description,omitzero"`
+	Claims              []ScopeClaim `json:"claims,omitzero"`
+	Audiences           []string     `json:"audiences,omitzero"`
+	RequiredRoles       []string     `json:"required_roles,omitzero"`
+	Assignment          *string      `json:"assignment,omitzero"`
+	IncludeInTokenScope *bool        `json:"include_in_token_scope,omitzero"`
 }
 
 type Condition struct {
@@ -229,6 +281,14 @@ type ProjectView struct {
 
 type ResourceQuotas struct {
 	Warnings []string `json:"warnings"`
+}
+
+type ScopeClaim struct {
+	Name   string   `json:"name"`
+	Source string   `json:"source"`
+	Tokens []string `json:"tokens,omitzero"`
+	Type   *string  `json:"type,omitzero"`
+	Prefix *string  `json:"prefix,omitzero"`
 }
 
 type ServiceAccountUpdate struct {
