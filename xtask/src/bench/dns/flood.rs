@@ -2,10 +2,11 @@
 
 use std::{fs, path::Path};
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Result, anyhow};
 use hearth_tests::{Cmd, Platform};
 
 use super::{
+    dnsperf_report::DnsperfReport,
     primary::{NAME_COUNT, RSA_ZONE, SIGNED_ZONE, Server, UNSIGNED_ZONE, wait_until_idle},
     servers::scattered_index,
 };
@@ -31,12 +32,7 @@ fn send(server: Server, input: &Path, rate: usize) -> Result<f64> {
         .words(&format!("-c 1 {dnsperf} -d"))
         .arg(input);
     let report = command.ok()?.stdout;
-    // The line looks like `Queries completed: 4000 (100.00%)`.
-    let line = report.lines().find(|line| line.contains("Queries completed:"));
-    let (_, percentage) = line
-        .and_then(|line| line.split_once('('))
-        .context("no query count")?;
-    Ok(percentage.trim_end_matches([')', '%']).parse()?)
+    Ok(DnsperfReport::parse(&report)?.answered_percent())
 }
 
 /// Prints the table. It changes the denial modes of the signed zones.

@@ -13,6 +13,7 @@ use chainfire_client::Client;
 use plasmavmc_client::names::{DEFAULT_TTL_S, PublishedName};
 use tokio::runtime::Runtime;
 
+use super::dnsperf_report::DnsperfReport;
 use super::servers::{DnsEnv, Product, Server, zone};
 
 const EDITS_PER_SECOND: u32 = 100;
@@ -128,27 +129,11 @@ pub(super) fn measure_throughput(
     } else {
         "NOERROR"
     };
+    let responses = DnsperfReport::parse(&report)?.responses_with(code)?;
     Ok(Rate {
-        per_cpu_second: completed_queries(&report, code)? / cpu_time.as_secs_f64(),
+        per_cpu_second: responses / cpu_time.as_secs_f64(),
         edits_per_second: 0.0,
     })
-}
-
-/// The number of responses in dnsperf's report. All must have the response code `code`.
-pub(super) fn completed_queries(report: &str, code: &str) -> Result<f64> {
-    let text_after = |label: &str| {
-        let (_, rest) = report.lines().find_map(|line| line.split_once(label))?;
-        Some(rest.trim())
-    };
-    let completed = text_after(" completed:").and_then(|rest| rest.split(' ').next());
-    let completed = completed.context("dnsperf's report has no query count")?;
-    // The line looks like `Response codes: NOERROR 1234 (100.00%)`.
-    let codes = text_after("Response codes:").unwrap_or_default();
-    ensure!(
-        codes.starts_with(&format!("{code} {completed} (")),
-        "{completed} answers, and not all are {code}: {codes}"
-    );
-    Ok(completed.parse()?)
 }
 
 fn measure_latency(server: &Server, query_file: &Path, load: Load, duration: Duration) -> Result<Latency> {

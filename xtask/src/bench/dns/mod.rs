@@ -10,6 +10,7 @@
 //! Concurrent edits are RFC 2136 updates of the queried zone for Knot, and address changes of running VMs for
 //! FlashDNS. NSD does not accept edits.
 
+mod dnsperf_report;
 mod flood;
 mod load;
 mod primary;

@@ -20,8 +20,8 @@ use nix::{
 };
 
 use super::{
+    dnsperf_report::DnsperfReport,
     flood,
-    load::completed_queries,
     servers::{scattered_index, versions},
     udp_paths::{SOCKETS, UdpPaths},
     veth::server_address,
@@ -287,7 +287,8 @@ fn measure(server: Server, zone: &str, load: Load, input: &Path, seconds: u64) -
     };
     wait_until_idle(pid)?;
     let response_code = expected_response_code(server, load);
-    Ok(completed_queries(&report, response_code)? / time.as_secs_f64())
+    let responses = DnsperfReport::parse(&report)?.responses_with(response_code)?;
+    Ok(responses / time.as_secs_f64())
 }
 
 /// Adds one name to the signed zone, and returns the size of the resulting IXFR.

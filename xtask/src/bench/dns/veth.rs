@@ -50,6 +50,10 @@ fn client_address(number: u8, client: u8) -> SocketAddr {
     (Ipv4Addr::new(172, 16 + number, client, 1), CLIENT_PORT).into()
 }
 
+fn format_mac(mac: [u8; 6]) -> String {
+    mac.map(|byte| format!("{byte:02x}")).join(":")
+}
+
 /// Moves an interface's receive path to a kernel thread on `core`, and returns the thread's ID.
 fn pin_receive_thread(sysfs: &Path, interface: &str, core: usize) -> Result<u32> {
     fs::write(sysfs.join(format!("class/net/{interface}/threaded")), "1")?;
@@ -66,15 +70,17 @@ impl VethPair {
         let server = server_interface(number);
         let generator = format!("gen{number}");
         let one_queue = "numrxqueues 1 numtxqueues 1";
+        let server_mac = format_mac(SERVER_MAC);
+        let generator_mac = format_mac(GENERATOR_MAC);
         let gateway = Ipv4Addr::new(10, number, 0, 1);
         for command in [
             format!(
-                "link add {server} address 02:00:00:00:00:01 {one_queue} up \
-                 type veth peer name {generator} address 02:00:00:00:00:02 {one_queue}"
+                "link add {server} address {server_mac} {one_queue} up \
+                 type veth peer name {generator} address {generator_mac} {one_queue}"
             ),
             format!("link set {generator} up"),
             format!("address add {}/24 dev {server}", server_address(number)),
-            format!("neighbour add {gateway} lladdr 02:00:00:00:00:02 dev {server}"),
+            format!("neighbour add {gateway} lladdr {generator_mac} dev {server}"),
             format!("route add 172.{}.0.0/16 via {gateway}", 16 + number),
         ] {
             Cmd::new("ip").words(&command).ok()?;
