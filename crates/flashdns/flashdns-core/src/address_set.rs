@@ -48,6 +48,13 @@ impl AddressSet {
             .last()
             .is_some_and(|(_, is_allowed)| *is_allowed)
     }
+
+    /// Whether the set has every address of `network`.
+    #[must_use]
+    pub fn contains_network(&self, network: IpNet) -> bool {
+        let mut denied_ranges = self.ranges.iter().filter(|(_, is_allowed)| !is_allowed);
+        self.contains(network.network()) && !denied_ranges.any(|(start, _)| network.contains(start))
+    }
 }
 
 fn next_address(address: IpAddr) -> Option<IpAddr> {
@@ -90,6 +97,15 @@ mod tests {
                 prop_assert_eq!(set.contains(client), first_match.is_some_and(|rule| rule.1), "{}", client);
             }
         }
+    }
+
+    #[test]
+    fn a_network_with_a_hole_is_not_contained() {
+        let network = |text: &str| text.parse::<IpNet>().unwrap();
+        let set = AddressSet::from_rules(&[(network("10.1.2.3/32"), false), (network("10.0.0.0/8"), true)]);
+        let networks = ["10.2.0.0/16", "10.1.0.0/16", "10.0.0.0/7", "11.0.0.0/8"];
+        let verdicts = networks.map(|text| set.contains_network(network(text)));
+        assert_eq!(verdicts, [true, false, false, false]);
     }
 
     #[test]

@@ -96,7 +96,8 @@ impl Requester<'_> {
     /// Returns the public version of a zone that this client addresses.
     ///
     /// The cluster's secondaries publish what they get, and no tenant controls them. If one is among the clients of a
-    /// view that does not allow it, it therefore gets the version without a view.
+    /// view that does not allow it, it therefore gets the version without a view. A request whose key selects a
+    /// view never gets another version, as in BIND.
     fn public_version<'z>(
         &self,
         name: &DnsName,
@@ -105,6 +106,14 @@ impl Requester<'_> {
         let chosen = primaries.version_for(name, own_address(self.address), |zone| {
             self.key_names(zone, primaries)
         })?;
+        if self.key_names(chosen, primaries) {
+            return Some(chosen);
+        }
+        let versions = primaries.public_versions(name);
+        let mut earlier_versions = versions.into_iter().take_while(|zone| zone.id != chosen.id);
+        if let Some(view) = earlier_versions.find(|zone| self.key_selects_view(zone)) {
+            return Some(view);
+        }
         let has_cluster_key = self
             .key
             .is_some_and(|key| key.may_transfer && key.scope.is_unlimited());
@@ -123,6 +132,22 @@ impl Requester<'_> {
                     .policies(zone)
                     .any(|policy| policy.lists_key(key, self.address))
         })
+    }
+
+    /// Whether a view lists the key for addresses that are not among its clients. Only the key can lead those to the
+    /// view, so the key selects the view from every other address too.
+    fn key_selects_view(&self, zone: &PrimaryZone) -> bool {
+        let Some(clients) = &zone.served.view else {
+            return false;
+        };
+        let Some(key) = self.key.filter(|key| zone.policy().trusts(key)) else {
+            return false;
+        };
+        let peers = zone.options().peer_keys(PeerKeyList::Transfer);
+        let mut peers_with_key = peers
+            .iter()
+            .filter(|peer| peer.key.as_ref() == Some(key.key.name()));
+        peers_with_key.any(|peer| !clients.contains_network(peer.network.into()))
     }
 
     fn may_transfer_secondary(&self, zone: &SecondaryZone) -> bool {

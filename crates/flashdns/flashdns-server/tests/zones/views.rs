@@ -1,5 +1,7 @@
 //! Views: several versions of a zone, chosen by the client's address. `dig -b 127.0.0.N` picks the client.
 
+use std::path::Path;
+
 use iam_client::feature_level::{self, FeatureLevelRecord};
 use serde_json::{Value, json};
 use test_env::wait;
@@ -57,6 +59,44 @@ fn verdict(text: &str) -> Vec<&str> {
     text.split_whitespace().filter(is_relevant).collect()
 }
 
+/// Writes the zone file `last_byte`, whose name `www` has the address 192.0.2.`last_byte`.
+fn write_bind_zone(dir: &Path, last_byte: u8) {
+    let text =
+        format!("$TTL 300\n@ SOA ns.invalid. h 1 9 9 9 9\n@ NS ns.invalid.\nwww A 192.0.2.{last_byte}\n");
+    std::fs::write(dir.join(last_byte.to_string()), text).unwrap();
+}
+
+/// Starts BIND with the keys and views of `statements`.
+fn start_named(dir: &Path, statements: &str) -> PeerServer {
+    let address = free_address();
+    let port = address.port();
+    let config = format!(
+        r#"controls {{ }};
+        options {{
+            directory "{}"; listen-on port {port} {{ 127.0.0.1; }}; pid-file none; session-keyfile none;
+            recursion no; dnssec-validation no; notify no;
+        }};
+        {statements}"#,
+        dir.display()
+    );
+    let named = PeerServer::start_with_config(ServerKind::Bind, address, dir, config);
+    named.wait_for_serial("corp.example", "1");
+    wait::until("named has loaded its zones", WAIT_TIMEOUT, || {
+        wait::require(named.log().contains("all zones loaded"), || named.log())
+    });
+    named
+}
+
+/// Sends a query from 127.0.0.`client` to both servers.
+fn assert_same_verdict(fixture: &ZoneFixture, named: &PeerServer, client: u8, query: &str) {
+    let line = format!("-b 127.0.0.{client} +norecurse {query}");
+    let args: Vec<&str> = line.split(' ').collect();
+    let ours = fixture.server.dig(&args).text;
+    let theirs = dig(named.address, &args).text;
+    assert!(!verdict(&theirs).is_empty(), "{line}: {theirs}");
+    assert_eq!(verdict(&ours), verdict(&theirs), "{line}:\n{ours}\n{theirs}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn queries_and_transfers_get_what_bind_gives_them() {
     if !ServerKind::Bind.is_installed() {
@@ -83,20 +123,11 @@ async fn queries_and_transfers_get_what_bind_gives_them() {
     let dir = ServerKind::Bind.create_dir(fixture.env.data.path());
     for ((name, options), last_byte) in zones.into_iter().zip(1..) {
         fixture.create_version(name, options, last_byte).await;
-        let text =
-            format!("$TTL 300\n@ SOA ns.invalid. h 1 9 9 9 9\n@ NS ns.invalid.\nwww A 192.0.2.{last_byte}\n");
-        std::fs::write(dir.join(last_byte.to_string()), text).unwrap();
+        write_bind_zone(&dir, last_byte);
     }
-    let address = free_address();
-    let port = address.port();
     let secret = secret_of(&key);
-    let config = format!(
+    let views = format!(
         r#"key lab {{ algorithm hmac-sha256; secret "{secret}"; }};
-        controls {{ }};
-        options {{
-            directory "{}"; listen-on port {port} {{ 127.0.0.1; }}; pid-file none; session-keyfile none;
-            recursion no; dnssec-validation no; notify no;
-        }};
         view inside {{
             match-clients {{ !key lab; !127.0.0.3; 127.0.0.2/31; 127.0.0.4; }};
             allow-transfer {{ 127.0.0.2; }};
@@ -116,14 +147,9 @@ async fn queries_and_transfers_get_what_bind_gives_them() {
         view outside {{
             zone corp.example {{ type primary; file "1"; allow-transfer {{ 127.0.0.0/8; }}; }};
             zone closed.example {{ in-view inside; }};
-        }};"#,
-        dir.display()
+        }};"#
     );
-    let named = PeerServer::start_with_config(ServerKind::Bind, address, &dir, config);
-    named.wait_for_serial("corp.example", "1");
-    wait::until("named has loaded its zones", WAIT_TIMEOUT, || {
-        wait::require(named.log().contains("all zones loaded"), || named.log())
-    });
+    let named = start_named(&dir, &views);
 
     let signed_transfer = format!("corp.example AXFR -y {key}");
     for client in 1..=9 {
@@ -137,12 +163,55 @@ async fn queries_and_transfers_get_what_bind_gives_them() {
             "closed.example AXFR",
             &signed_transfer,
         ] {
-            let line = format!("-b 127.0.0.{client} +norecurse {query}");
-            let args: Vec<&str> = line.split(' ').collect();
-            let ours = fixture.server.dig(&args).text;
-            let theirs = dig(named.address, &args).text;
-            assert!(!verdict(&theirs).is_empty(), "{line}: {theirs}");
-            assert_eq!(verdict(&ours), verdict(&theirs), "{line}:\n{ours}\n{theirs}");
+            assert_same_verdict(&fixture, &named, client, query);
+        }
+    }
+    fixture.server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_transfer_that_the_view_of_its_key_refuses_gets_no_other_version() {
+    if !ServerKind::Bind.is_installed() {
+        return;
+    }
+    let Some(fixture) = ZoneFixture::new().await else {
+        return;
+    };
+    fixture.finalize_upgrade().await;
+    let staff_key = fixture.create_key("root", json!({"name": "staff"})).await;
+    let lab_key = fixture.create_key("root", json!({"name": "lab"})).await;
+
+    // These are the options that an import makes of the configuration below. Only `lab` selects its view.
+    let staff = json!({"view": "staff", "match_clients": ["127.0.0.2"], "view_priority": 1, "transfer_peer_keys": ["127.0.0.2=staff"]});
+    let lab = json!({"view": "lab", "match_clients": ["127.0.0.3"], "transfer_peer_keys": ["127.0.0.4=lab"]});
+    let outside = json!({"allow_transfer": ["127.0.0.0/8"]});
+    let dir = ServerKind::Bind.create_dir(fixture.env.data.path());
+    for (options, last_byte) in [staff, lab, outside].into_iter().zip(1..) {
+        fixture.create_version("corp.example", options, last_byte).await;
+        write_bind_zone(&dir, last_byte);
+    }
+    let staff_secret = secret_of(&staff_key);
+    let lab_secret = secret_of(&lab_key);
+    let views = format!(
+        r#"key staff {{ algorithm hmac-sha256; secret "{staff_secret}"; }};
+        key lab {{ algorithm hmac-sha256; secret "{lab_secret}"; }};
+        view staff {{
+            match-clients {{ 127.0.0.2; }};
+            zone corp.example {{ type primary; file "1"; allow-transfer {{ key staff; }}; }};
+        }};
+        view lab {{
+            match-clients {{ key lab; 127.0.0.3; }};
+            zone corp.example {{ type primary; file "2"; allow-transfer {{ !{{ !127.0.0.4; any; }}; key lab; }}; }};
+        }};
+        view outside {{
+            zone corp.example {{ type primary; file "3"; allow-transfer {{ 127.0.0.0/8; }}; }};
+        }};"#
+    );
+    let named = start_named(&dir, &views);
+
+    for client in 1..=4 {
+        for key in [&staff_key, &lab_key] {
+            assert_same_verdict(&fixture, &named, client, &format!("corp.example AXFR -y {key}"));
         }
     }
     fixture.server.stop().await;
