@@ -13,7 +13,7 @@ use crate::{
     address_set::UNKNOWN_CLIENT,
     alias::ExternalTarget,
     cookie::Cookies,
-    dnssec::{Denial, denial, denial::negative_ttl, presigned, stable_hash},
+    dnssec::{Denial, chain::KnownPositions, denial, denial::negative_ttl, presigned, stable_hash},
     extended_error::ExtendedError,
     guest::Guest,
     limits::{
@@ -23,6 +23,7 @@ use crate::{
     message::{self, CLASS_CH, CLASS_IN, Edns, Flags, Question, Section, Writer, rcode},
     name::DnsName,
     node::{Node, Set},
+    prefetch::Prefetched,
     primary::Viewer,
     render::RenderedZone,
     reverse,
@@ -120,6 +121,8 @@ pub struct QueryContext<'c> {
     pub may_recurse: bool,
     /// The resolution state of an external ALIAS target.
     pub external_target: ExternalTarget<'c>,
+    /// What [`Snapshot::prefetch`] has computed for the query's batch. It saves work, and changes no response.
+    pub prefetched: Option<&'c Prefetched>,
 }
 
 /// Answers one query from unsigned zones, replacing the contents of `out`. Never panics or fails.
@@ -138,6 +141,7 @@ pub fn answer(snapshot: &Snapshot, query: &[u8], transport: Transport, out: &mut
         may_sign: true,
         may_recurse: false,
         external_target: ExternalTarget::Unavailable,
+        prefetched: None,
     };
     answer_with_context(snapshot, query, &context, out).outcome
 }
@@ -222,6 +226,7 @@ pub fn answer_with_context(
         rendered,
         expanded: Vec::new(),
         proved: Vec::new(),
+        known_positions: context.prefetched.map_or(&[], |batch| &batch.positions),
         question,
         writer,
         synthesized_names: &synthesized_names,
@@ -314,6 +319,7 @@ pub(crate) struct Responder<'o, 'a> {
     pub(crate) expanded: Vec<&'a [u8]>,
     /// Owners of the stored NSEC and NSEC3 records that are already in the response.
     pub(crate) proved: Vec<Node<'a>>,
+    pub(crate) known_positions: &'a [KnownPositions],
     pub(crate) question: Question<'a>,
     pub(crate) writer: Writer<'o, 'a>,
     synthesized_names: &'a SynthesizedNames,

@@ -76,6 +76,7 @@ mod tests {
                 client_address: UNKNOWN_CLIENT,
                 server_id: Some(&server_id),
                 may_recurse: false,
+                prefetched: None,
                 external_target: ExternalTarget::Unavailable,
             };
             let mut reply = Vec::new();

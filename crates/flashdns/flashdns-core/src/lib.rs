@@ -79,6 +79,7 @@ pub use extended_error::ExtendedError;
 pub use guest::Guest;
 pub use name::DnsName;
 pub use packed::{NameRows, ZoneRows};
+pub use prefetch::Prefetched;
 pub use rotation::rotate_addresses;
 pub use rr::{RrSet, Rtype};
 pub use tree::Snapshot;

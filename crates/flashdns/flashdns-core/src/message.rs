@@ -604,8 +604,11 @@ impl<'o, 'a> Writer<'o, 'a> {
             let Some(prefix_len) = written_name.len().checked_sub(suffix.len()) else {
                 continue;
             };
-            let is_match = written_name[prefix_len..].eq_ignore_ascii_case(suffix)
-                && starts_label(written_name, prefix_len);
+            // Most owners are a part of the question's name itself, and need no comparison.
+            let written_suffix = &written_name[prefix_len..];
+            let is_equal =
+                std::ptr::eq(written_suffix, suffix) || written_suffix.eq_ignore_ascii_case(suffix);
+            let is_match = is_equal && starts_label(written_name, prefix_len);
             if is_match && let Ok(prefix_len) = u16::try_from(prefix_len) {
                 return Some(name_offset + prefix_len);
             }

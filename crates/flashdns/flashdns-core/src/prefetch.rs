@@ -8,7 +8,7 @@ use std::hint::black_box;
 
 use crate::{
     address_set::UNKNOWN_CLIENT,
-    dnssec::chain::ChainWithTree,
+    dnssec::chain::{ChainWithTree, KnownPositions},
     limits::{MAX_NAME, PREFETCH_BATCH_SIZE},
     message,
     name::to_lowercase,
@@ -19,9 +19,17 @@ use crate::{
 
 /// A tree with fewer names fits into the CPU cache and is not prefetched.
 const MIN_NAMES: usize = 4096;
-/// How much of a row is loaded: a name with an address, and the same with its NSEC record and two signatures.
+/// How much of an unsigned row is loaded: enough for a name with an address.
 const ROW_BYTES: usize = 64;
-const SIGNED_ROW_BYTES: usize = 320;
+/// The most that is loaded of a signed row: enough for three signatures of RSA-2048.
+const MAX_SIGNED_ROW_BYTES: usize = 1024;
+
+/// The results of a prefetch that the answers would otherwise compute again.
+#[derive(Debug, Default)]
+pub struct Prefetched {
+    /// The chain positions of the missing names, by zone.
+    pub(crate) positions: Vec<KnownPositions>,
+}
 
 /// The hash table (shard) and the hash (tag) of each name of a batch.
 type Locations<'a> = [Option<(&'a Shard, u32)>; PREFETCH_BATCH_SIZE];
@@ -47,14 +55,16 @@ fn load_rows(locations: &Locations<'_>, row_bytes: usize) {
 impl Snapshot {
     /// Loads the memory that the first [`PREFETCH_BATCH_SIZE`] queries will need into the CPU cache. It has
     /// no effect on the responses.
-    pub fn prefetch<'q>(&self, queries: impl Iterator<Item = &'q [u8]>) {
+    #[must_use]
+    pub fn prefetch<'q>(&self, queries: impl Iterator<Item = &'q [u8]>) -> Prefetched {
+        let mut prefetched = Prefetched::default();
         let mut queries = queries.peekable();
         let Some(first) = queries.next() else {
-            return;
+            return prefetched;
         };
         // A single query has no other cache miss to overlap with.
         if queries.peek().is_none() {
-            return;
+            return prefetched;
         }
 
         // The clients are not known here. Assume that they are not VMs of a tenant and do not use this server
@@ -98,27 +108,35 @@ impl Snapshot {
                 .iter_mut()
                 .filter_map(|query| query.take_if(|query| std::ptr::eq(query.tree, tree)))
                 .map(|query| query.name);
-            tree.prefetch_signatures(&Vec::from_iter(names));
+            let positions = tree.prefetch_signatures(&Vec::from_iter(names));
+            prefetched.positions.extend(positions);
         }
+        prefetched
     }
 
     /// Prefetches for DNSSEC queries to the only zone of this tree.
-    fn prefetch_signatures(&self, names: &[&[u8]]) {
+    fn prefetch_signatures(&self, names: &[&[u8]]) -> Option<KnownPositions> {
         if names.len() < 2 {
-            return;
+            return None;
         }
         if let Some(cache) = &self.rendered {
-            if let Some(zone) = cache.load().first() {
-                self.prefetch_signed_rows(names, zone.chain_with_rows());
-            }
-        } else if let Some(chain) = self.presigned.values().next() {
-            self.prefetch_signed_rows(names, (chain, self));
+            let zones = cache.load();
+            return self.prefetch_signed_rows(names, zones.first()?.chain_with_rows());
         }
+        let chain = self.presigned.values().next()?;
+        self.prefetch_signed_rows(names, (chain, self))
     }
 
-    /// Loads the signed row of each name that exists, and that of the link which covers each other name.
-    fn prefetch_signed_rows(&self, names: &[&[u8]], chain_with_rows: ChainWithTree<'_>) {
+    /// Loads the signed row of each name that exists, and that of the link which covers each other name. Returns
+    /// the positions of those other names.
+    fn prefetch_signed_rows(
+        &self,
+        names: &[&[u8]],
+        chain_with_rows: ChainWithTree<'_>,
+    ) -> Option<KnownPositions> {
         let (chain, signed_rows) = chain_with_rows;
+        // A zone that signs each denial does not search its chain.
+        let uses_chain = self.serves_chain() || !self.has_signing_keys();
         let mut locations = [None; PREFETCH_BATCH_SIZE];
         let mut free_locations = locations.iter_mut();
         let mut missing = Vec::with_capacity(names.len());
@@ -127,15 +145,27 @@ impl Snapshot {
             let Some(name) = to_lowercase(name, &mut buffer) else {
                 continue;
             };
-            if self.node(name).is_none() {
-                missing.push(chain.position(name));
-            } else if let Some(location) = free_locations.next() {
-                *location = Some(signed_rows.shard_of(name));
+            if self.node(name).is_some() {
+                if let Some(location) = free_locations.next() {
+                    *location = Some(signed_rows.shard_of(name));
+                }
+            } else if uses_chain {
+                missing.push(name.into());
             }
         }
-        for (location, covering_name) in free_locations.zip(chain.prefetch(&missing)) {
-            *location = Some(signed_rows.shard_of(covering_name));
+        let positions = (!missing.is_empty()).then(|| chain.locate(missing));
+        if let Some(positions) = &positions {
+            for (location, covering_name) in free_locations.zip(chain.prefetch(positions)) {
+                *location = Some(signed_rows.shard_of(covering_name));
+            }
         }
-        load_rows(&locations, SIGNED_ROW_BYTES);
+
+        // The size of a signed row depends mostly on the zone's keys, so one shard stands for all.
+        let (first_shard, _) = locations.iter().flatten().next()?;
+        let row_bytes = first_shard
+            .mean_row_bytes()
+            .clamp(ROW_BYTES, MAX_SIGNED_ROW_BYTES);
+        load_rows(&locations, row_bytes);
+        positions
     }
 }

@@ -111,6 +111,10 @@ impl Shard {
         lines.fold(load(row_end), |sum, offset| sum ^ load(offset))
     }
 
+    pub(crate) fn mean_row_bytes(&self) -> usize {
+        (self.arena.len() - self.dead_bytes) / self.name_count.max(1)
+    }
+
     /// Returns the row that a slot refers to, or `None` if the slot is empty.
     fn node(&self, slot: Slot) -> Option<Node<'_>> {
         let offset = slot.row_offset()?;

@@ -595,6 +595,7 @@ fn query_alias(
     let context = QueryContext {
         may_sign: true,
         may_recurse: false,
+        prefetched: None,
         client_address: [192, 0, 2, 1].into(),
         server_id: None,
         transport: Transport::Udp,

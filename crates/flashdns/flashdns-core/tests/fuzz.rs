@@ -220,6 +220,7 @@ fn check_answer(snapshot: &Snapshot, packet: &[u8]) -> u64 {
         let context = QueryContext {
             may_sign: true,
             may_recurse: false,
+            prefetched: None,
             client_address: [192, 0, 2, 1].into(),
             server_id: Some(b"ns1"),
             transport,

@@ -172,6 +172,7 @@ fn send_query(snapshot: &Snapshot, query: &[u8], guest: Option<&Guest>, transpor
     let context = QueryContext {
         may_sign: true,
         may_recurse: false,
+        prefetched: None,
         client_address: [192, 0, 2, 1].into(),
         server_id: None,
         transport,

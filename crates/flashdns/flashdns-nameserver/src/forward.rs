@@ -545,6 +545,7 @@ impl Forwarder {
             may_sign: true,
             // Only clients that may use this server as their resolver get here.
             may_recurse: true,
+            prefetched: None,
             external_target: external,
         };
         let id = [0; 2];

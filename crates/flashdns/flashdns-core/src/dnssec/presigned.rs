@@ -5,7 +5,7 @@
 //! the lookup of the query name, or of a later name in a CNAME chain. Its `apex` and `walk.encloser` are byte
 //! offsets into that name.
 
-use super::chain::ChainWithTree;
+use super::chain::{ChainWithTree, FoundLink};
 use crate::{
     answer::{AnswerError, ChainStep, Responder},
     message::Section,
@@ -67,16 +67,16 @@ impl<'a> Responder<'_, 'a> {
         Ok(())
     }
 
-    /// Writes the NSEC or NSEC3 record that matches or covers a name, unless it is already in the response.
+    /// Writes the NSEC or NSEC3 record of a link, unless it is already in the response.
     fn put_chain_record(
         &mut self,
         chain_with_tree: ChainWithTree<'a>,
         step: &ChainStep<'a>,
-        name: &[u8],
+        link: Option<FoundLink<'_>>,
     ) -> Result<(), AnswerError> {
         let (chain, tree) = chain_with_tree;
         let rtype = chain.rtype();
-        let Some(link) = chain.find(name) else {
+        let Some(link) = link else {
             return Ok(());
         };
         let Some(node) = tree.node(link.name) else {
@@ -126,22 +126,26 @@ impl<'a> Responder<'_, 'a> {
     ) -> Result<Option<&'n [u8]>, AnswerError> {
         let (chain, _) = chain_with_tree;
         if chain.nsec3.is_none() {
-            self.put_chain_record(chain_with_tree, step, name)?;
+            let link = chain.find(name, self.known_positions);
+            self.put_chain_record(chain_with_tree, step, link)?;
             return Ok(None);
         }
 
         // The closest encloser is the name itself or its nearest ancestor that has an NSEC3 record.
         let apex = step.zone.name();
-        let encloser = std::iter::successors(Some(name), |name| parent(name))
-            .take_while(|ancestor| ancestor.len() >= apex.len())
-            .find(|ancestor| chain.find(ancestor).is_some_and(|link| link.is_exact_match));
-        let Some(encloser) = encloser else { return Ok(None) };
-        self.put_chain_record(chain_with_tree, step, encloser)?;
-        if encloser.len() < name.len() {
-            let closer = next_closer(name, name.len() - encloser.len());
-            self.put_chain_record(chain_with_tree, step, closer)?;
+        let ancestors = std::iter::successors(Some(name), |name| parent(name));
+        // The link that covers the next closer name, which is the ancestor visited before the encloser.
+        let mut covering_link = None;
+        for ancestor in ancestors.take_while(|ancestor| ancestor.len() >= apex.len()) {
+            let link = chain.find(ancestor, self.known_positions);
+            if link.as_ref().is_some_and(|link| link.is_exact_match) {
+                self.put_chain_record(chain_with_tree, step, link)?;
+                self.put_chain_record(chain_with_tree, step, covering_link)?;
+                return Ok(Some(ancestor));
+            }
+            covering_link = link;
         }
-        Ok(Some(encloser))
+        Ok(None)
     }
 
     /// Proves NODATA or NXDOMAIN with records of the chain.
@@ -157,8 +161,8 @@ impl<'a> Responder<'_, 'a> {
         // For a missing name, also prove that no wildcard has the queried records.
         let encloser_in_tree = step.lower().get(step.walk.encloser..).unwrap_or(&[0]);
         let encloser = proven_encloser.unwrap_or(encloser_in_tree);
-        let wildcard = [b"\x01*", encloser].concat();
-        self.put_chain_record(chain_with_tree, step, &wildcard)
+        let (chain, _) = chain_with_tree;
+        self.put_chain_record(chain_with_tree, step, chain.find_wildcard(encloser))
     }
 
     /// Proves that the names answered from a wildcard do not exist themselves. Call this after the answer
@@ -173,7 +177,9 @@ impl<'a> Responder<'_, 'a> {
                 continue;
             };
             let closer = next_closer(step.lower(), step.walk.encloser);
-            self.put_chain_record(chain_with_tree, &step, closer)?;
+            let (chain, _) = chain_with_tree;
+            let link = chain.find(closer, self.known_positions);
+            self.put_chain_record(chain_with_tree, &step, link)?;
         }
         Ok(())
     }

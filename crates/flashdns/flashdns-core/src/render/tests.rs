@@ -252,6 +252,7 @@ fn query_type(tree: &Snapshot, owner: &str, rtype: Rtype, now_s: u64) -> Vec<u8>
         guest: None,
         may_sign: true,
         may_recurse: false,
+        prefetched: None,
         client_address: [192, 0, 2, 1].into(),
         server_id: None,
         external_target: ExternalTarget::Unavailable,

@@ -4,7 +4,8 @@ use std::{cell::OnceCell, sync::Arc};
 
 use arc_swap::Guard;
 use flashdns_core::{
-    Addresses, Answer, DnsName, ExternalTarget, Outcome, QueryContext, Rtype, Snapshot, answer_with_context,
+    Addresses, Answer, DnsName, ExternalTarget, Outcome, Prefetched, QueryContext, Rtype, Snapshot,
+    answer_with_context,
     cookie::{Cookies, Secret},
     serial, tsig,
 };
@@ -74,6 +75,7 @@ pub(crate) struct Answerer<'a> {
     /// The time for DNSSEC signatures, whose clock may be offset from the system clock.
     signing_time_s: u64,
     may_sign: bool,
+    prefetched: Prefetched,
 }
 
 impl<'a> Answerer<'a> {
@@ -86,6 +88,7 @@ impl<'a> Answerer<'a> {
             now_s,
             signing_time_s: shared.clock.at(now_s),
             may_sign: false,
+            prefetched: Prefetched::default(),
         }
     }
 
@@ -98,8 +101,8 @@ impl<'a> Answerer<'a> {
     }
 
     /// Loads the names that `queries` ask for into the CPU cache. See [`Snapshot::prefetch`].
-    pub(crate) fn prefetch<'q>(&self, queries: impl Iterator<Item = &'q [u8]>) {
-        self.snapshot.prefetch(queries);
+    pub(crate) fn prefetch<'q>(&mut self, queries: impl Iterator<Item = &'q [u8]>) {
+        self.prefetched = self.snapshot.prefetch(queries);
     }
 
     /// Answers an ordinary query. If it has a TSIG signature, verifies it and signs the response. `addresses`
@@ -207,6 +210,7 @@ impl<'a> Answerer<'a> {
             // no such zones, the check of the client's network is skipped.
             may_recurse: snapshot.has_own_tree_zones() && self.shared.forwarder.allows_client(client),
             external_target: external,
+            prefetched: Some(&self.prefetched),
         };
         let result = answer_with_context(snapshot, query, &context, out);
         if self.shared.rotates_addresses {

@@ -96,7 +96,7 @@ fn serve(socket: &Arc<UdpSocket>, shared: &ServerContext, stop: &AtomicBool) -> 
             Err(error) => return Err(error.into()),
         }
 
-        let answerer = Answerer::new(shared);
+        let mut answerer = Answerer::new(shared);
         answerer.prefetch(inbox.iter().map(|(datagram, ..)| datagram));
         for (datagram, peer, local) in inbox.iter() {
             // A reply that is sent later must also come from the address at which this datagram arrived.

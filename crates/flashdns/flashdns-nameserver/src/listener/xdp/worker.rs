@@ -118,7 +118,7 @@ impl QueueServer {
         }
 
         let addresses = self.addresses.load();
-        let answerer = Answerer::new(shared);
+        let mut answerer = Answerer::new(shared);
         answerer.prefetch(queries.iter().flatten().map(|query| query.payload));
         for query in queries.iter().flatten() {
             let Some(socket) = addresses.admit(query.source.address.ip(), query.destination.address) else {
