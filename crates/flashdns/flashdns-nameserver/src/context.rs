@@ -17,7 +17,8 @@ use crate::{
     dnstap::Tap,
     forward::Forwarder,
     listener::{
-        datagram::ReplySocket, rate_limit::RateLimiter, signing_queue::SigningQueue, xdp::status::XdpStatus,
+        backlog::Backlogs, datagram::ReplySocket, rate_limit::RateLimiter, signing_queue::SigningQueue,
+        xdp::status::XdpStatus,
     },
     metrics::Metrics,
     network::Network,
@@ -78,6 +79,8 @@ pub struct ServerContext {
     pub signing_transfers: Semaphore,
     /// The queries that wait for a signature.
     pub signing_queue: SigningQueue<SigningJob>,
+    /// Tells the signing threads when to give way to a listener.
+    pub backlogs: Backlogs,
     /// Signalled whenever the background signer has worked on a zone.
     pub signing_progress: watch::Sender<()>,
     /// Which path serves UDP on the interfaces of `xdp_interfaces`.

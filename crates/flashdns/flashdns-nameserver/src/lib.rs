@@ -33,6 +33,7 @@ pub mod match_list;
 pub mod metrics;
 pub mod model;
 pub mod network;
+mod priority;
 mod rotation;
 pub mod store;
 pub mod transfer;

@@ -291,6 +291,7 @@ impl Server {
             signing_transfers: Semaphore::new(MAX_SIGNING_TRANSFERS),
             primary_transfers: Semaphore::new(MAX_TRANSFERS),
             signing_queue: Default::default(),
+            backlogs: Default::default(),
             signing_progress: Default::default(),
             xdp: Default::default(),
             clock: Clock::default(),

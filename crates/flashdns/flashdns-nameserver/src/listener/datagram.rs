@@ -166,6 +166,10 @@ impl Inbox {
         Ok(())
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.received.len()
+    }
+
     /// Returns the payload, sender and local address of each datagram.
     pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], SocketAddr, Option<LocalAddress>)> {
         let datagrams = self.received.iter().zip(self.buffers.chunks_exact(BUFFER_BYTES));

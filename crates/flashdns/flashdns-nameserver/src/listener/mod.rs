@@ -1,7 +1,9 @@
 //! DNS listeners: UDP, TCP, DNS over TLS and DNS over HTTPS.
 
+pub mod backlog;
 pub mod bind;
 pub mod certificate;
+mod coalescer;
 pub mod datagram;
 mod datagram_handler;
 pub mod deferred;

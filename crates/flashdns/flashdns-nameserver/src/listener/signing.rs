@@ -16,13 +16,17 @@ use crate::{
     client::Client,
     context::{ServerContext, SigningJob},
     listener::{
+        backlog::SigningPacer,
         queries::{Answerer, QueryResult},
         signing_queue::Lane,
     },
+    priority,
 };
 
 /// Signing for queries may use one core in this many, and at least one.
 const CORES_PER_THREAD: usize = 4;
+/// Leaves a thread a tenth of a core that it shares with a busy thread of normal priority.
+const NICE_VALUE: i32 = 10;
 
 /// Runs the threads until shutdown.
 #[hearth_service::boxed]
@@ -32,9 +36,11 @@ pub async fn run(shared: SyncArc<ServerContext>, tasks: Tasks) -> Result<(), Tas
     for _ in 0..cores.div_ceil(CORES_PER_THREAD) {
         let shared = shared.clone();
         threads.spawn_blocking(move || {
-            lower_thread_priority();
+            priority::lower_this_thread(NICE_VALUE);
+            let pacer = SigningPacer::new(&shared.backlogs);
             while let Some(job) = shared.signing_queue.pop() {
                 job(&shared);
+                pacer.give_way();
             }
         });
     }
@@ -43,18 +49,6 @@ pub async fn run(shared: SyncArc<ServerContext>, tasks: Tasks) -> Result<(), Tas
     tokio::select! {
         () = tasks.stopping() => Ok(()),
         _ = threads.join_next() => Err("a thread that signs for queries has panicked".into()),
-    }
-}
-
-/// Lets the listeners run first when they share a core with this thread. Otherwise their sockets overflow during a
-/// flood, which loses the queries of all zones.
-fn lower_thread_priority() {
-    const NICE_VALUE: i32 = 10;
-    // On Linux, this changes only the calling thread. A failure leaves it at the priority of the others.
-    #[expect(unsafe_code, reason = "`setpriority` has no wrapper in nix")]
-    // SAFETY: the call takes no pointers.
-    unsafe {
-        nix::libc::setpriority(nix::libc::PRIO_PROCESS, 0, NICE_VALUE);
     }
 }
 

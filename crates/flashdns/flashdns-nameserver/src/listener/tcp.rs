@@ -1,5 +1,5 @@
 //! DNS over TCP (RFC 7766) and TLS (RFC 7858). Every complete query that has arrived is answered before the next read, and
-//! the responses of one wake-up are sent in one write.
+//! the responses of one wake-up are sent in one write. On a busy connection, a [`Coalescer`] keeps these batches large.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -21,7 +21,7 @@ use crate::{
     client::{Client, ClientLimiter, ClientPermit, Protocol},
     context::ServerContext,
     header::{self, OPCODE_UPDATE},
-    listener::{certificate::ServerTls, queries::Answerer, signing},
+    listener::{certificate::ServerTls, coalescer::Coalescer, queries::Answerer, signing},
     transfer::{
         outbound,
         secondary::{self, is_notify},
@@ -48,6 +48,10 @@ const MAX_QUERY_BYTES: usize = 4096;
 const FLUSH_THRESHOLD_BYTES: usize = 64 * 1024;
 /// Maximum number of bytes that one read takes from the stream.
 const MAX_READ_BYTES: u64 = 64 * 1024;
+/// Tokio rounds this up to its next tick of a millisecond, at which all pausing connections wake together.
+const COALESCING_PAUSE: Duration = Duration::from_micros(1);
+/// The queries per second on one connection at which a pause gathers about four.
+const MIN_COALESCING_RATE: f64 = 4000.0;
 /// Delay after a failed accept, which prevents a busy loop when file descriptors run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -195,6 +199,7 @@ where
         reply: Vec::new(),
         output: Vec::new(),
     };
+    let mut coalescer = Coalescer::new(MIN_COALESCING_RATE, Instant::now().into_std());
     loop {
         let mut consumed_bytes = 0;
         let mut answered_count = 0_usize;
@@ -231,13 +236,18 @@ where
         }
 
         // Every complete message is answered. Send the replies and wait for more input.
+        let now = Instant::now();
         if consumed_bytes > 0 {
-            deadline = Instant::now() + IDLE_TIMEOUT;
+            deadline = now + IDLE_TIMEOUT;
             input.drain(..consumed_bytes);
         }
         responder.release_snapshot_and_flush().await?;
         if should_close {
             return Ok(());
+        }
+        let should_pause = coalescer.should_pause_after(answered_count, now.into_std());
+        if should_pause && answered_count < PREFETCH_BATCH_SIZE {
+            tokio::time::sleep(COALESCING_PAUSE).await;
         }
         if read(&mut *responder.stream, &mut input, deadline).await? == 0 {
             return Ok(());

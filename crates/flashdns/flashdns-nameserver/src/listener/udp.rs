@@ -1,7 +1,7 @@
-//! DNS over UDP, with one thread per socket, many datagrams per system call, and no timers.
+//! DNS over UDP, with one thread per socket, many datagrams per system call.
 //!
 //! The kernel spreads clients over the sockets of one port (`SO_REUSEPORT`). A thread blocks in `recvmmsg`, answers the
-//! whole batch and sends the responses with one `sendmmsg`.
+//! whole batch and sends the responses with one `sendmmsg`. At high rates, a [`Coalescer`] keeps the batches large.
 
 use std::{
     io,
@@ -11,6 +11,7 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
+    time::{Duration, Instant},
 };
 
 use hearth_service::SyncArc;
@@ -21,11 +22,17 @@ use tokio::sync::oneshot;
 use crate::{
     context::ServerContext,
     listener::{
-        datagram::{Inbox, Outbox, ReplySocket},
+        coalescer::Coalescer,
+        datagram::{BATCH_SIZE, Inbox, Outbox, ReplySocket},
         datagram_handler::DatagramHandler,
         queries::Answerer,
     },
 };
+
+/// The kernel's timer slack adds up to 50 microseconds.
+const COALESCING_PAUSE: Duration = Duration::from_micros(100);
+/// The queries per second at which a pause gathers about six.
+const MIN_COALESCING_RATE: f64 = 40_000.0;
 
 /// Serves `socket` on a dedicated thread until shutdown.
 #[hearth_service::boxed]
@@ -82,6 +89,7 @@ fn serve(socket: &Arc<UdpSocket>, shared: &ServerContext, stop: &AtomicBool) -> 
         socket: socket.clone(),
         local: None,
     };
+    let mut coalescer = Coalescer::new(MIN_COALESCING_RATE, Instant::now());
     loop {
         let received = inbox.receive(fd);
         if stop.load(Ordering::Acquire) {
@@ -95,6 +103,9 @@ fn serve(socket: &Arc<UdpSocket>, shared: &ServerContext, stop: &AtomicBool) -> 
             }
             Err(error) => return Err(error.into()),
         }
+
+        let is_full = inbox.len() == BATCH_SIZE;
+        shared.backlogs.record_batch(is_full);
 
         let mut answerer = Answerer::new(shared);
         answerer.prefetch(inbox.iter().map(|(datagram, ..)| datagram));
@@ -112,6 +123,11 @@ fn serve(socket: &Arc<UdpSocket>, shared: &ServerContext, stop: &AtomicBool) -> 
         let failures = outbox.flush(fd);
         if failures > 0 {
             shared.metrics.send_failures.inc_by(failures);
+        }
+
+        let should_pause = coalescer.should_pause_after(inbox.len(), Instant::now());
+        if should_pause && !is_full {
+            std::thread::sleep(COALESCING_PAUSE);
         }
     }
 }

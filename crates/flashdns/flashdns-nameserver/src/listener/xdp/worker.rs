@@ -96,6 +96,7 @@ impl QueueServer {
     fn serve(&mut self) -> io::Result<()> {
         while !self.stop.load(Ordering::Relaxed) {
             let received = self.queue.receive()?;
+            self.shared.backlogs.record_batch(received == BATCH_SIZE);
             if received > 0 {
                 self.shared.metrics.xdp_frames.inc_by(received as u64);
                 self.answer_batch();

@@ -19,6 +19,8 @@ use tokio::sync::watch;
 use super::{signature_files::SignatureFiles, signature_saver::SignatureSaver};
 use crate::{
     context::ServerContext,
+    listener::backlog::SigningPacer,
+    priority::LowPriorityThread,
     store::{inputs::TreeId, primary::PrimaryZones},
 };
 
@@ -27,6 +29,10 @@ const TIME_SLICE: Duration = Duration::from_millis(50);
 /// Delay before the built-in zones are signed after an idle period, so that a burst of changes is signed together.
 /// Primary zones have none, because their changes wait for the signer.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
+
+/// Leaves the signer a quarter of a core that it shares with a busy thread of normal priority. That is more than
+/// queries get for their signatures, because changes wait for the signer.
+const NICE_VALUE: i32 = 5;
 
 /// Memory limit for the cached signatures of one project's zones, or of the built-in zones: about 1.5 million
 /// names with P-256.
@@ -63,7 +69,8 @@ impl SignatureMemory {
     /// That is 0 if the tree is gone or unsigned, or if the memory limit is reached.
     async fn sign(
         &mut self,
-        shared: &ServerContext,
+        shared: &SyncArc<ServerContext>,
+        thread: &LowPriorityThread,
         saver: &SignatureSaver,
         id: &TreeId,
     ) -> Result<usize, TaskError> {
@@ -88,7 +95,8 @@ impl SignatureMemory {
 
         let files = saver.files.clone();
         let zone_to_restore = zone.clone();
-        let progress = tokio::task::spawn_blocking(move || {
+        let shared = shared.clone();
+        let sign_slice = move || {
             if let Some(zone) = zone_to_restore {
                 files.restore(&zone);
             }
@@ -96,10 +104,14 @@ impl SignatureMemory {
             // time slice starts at the first call, because the search alone could use up the slice of a large
             // zone.
             let started = std::cell::OnceCell::new();
-            let is_time_up = || started.get_or_init(Instant::now).elapsed() > TIME_SLICE;
+            let pacer = SigningPacer::new(&shared.backlogs);
+            let is_time_up = || {
+                pacer.give_way();
+                started.get_or_init(Instant::now).elapsed() > TIME_SLICE
+            };
             tree.sign_ahead(available_bytes, &is_time_up)
-        })
-        .await?;
+        };
+        let progress = thread.run(sign_slice).await?;
         if progress.has_just_finished {
             mark_unsaved();
         }
@@ -165,10 +177,11 @@ pub async fn run(
 }
 
 async fn sign_loop(
-    shared: &ServerContext,
+    shared: &SyncArc<ServerContext>,
     saver: &SignatureSaver,
     mut changes: watch::Receiver<()>,
 ) -> Result<(), TaskError> {
+    let thread = LowPriorityThread::spawn("dns-signer", NICE_VALUE)?;
     let mut queue = SigningQueue::default();
     // The primary zones at the previous change, against which `TreeId::changed` compares.
     let mut previous_zones = Arc::new(PrimaryZones::default());
@@ -195,7 +208,7 @@ async fn sign_loop(
             tokio::time::sleep(BATCH_DELAY).await;
         }
         if let Some(id) = queue.pop() {
-            let remaining = memory.sign(shared, saver, &id).await?;
+            let remaining = memory.sign(shared, &thread, saver, &id).await?;
             queue.push(id, remaining);
             shared.signing_progress.send_replace(());
         }
