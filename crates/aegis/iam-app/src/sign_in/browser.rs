@@ -89,12 +89,27 @@ impl Aegis {
         let Some((browser, stored)) = self.load_session(cookie, browser_key).await? else {
             return Ok(None);
         };
-        let lacks_required_mfa = !browser.proof.is_mfa() && self.requires_mfa(browser.principal);
-        if lacks_required_mfa {
+        if self.lacks_required_mfa(&browser) {
             return Ok(None);
         }
         let renewed = self.renew_browser_session(&stored, stored.read()?).await;
         Ok(renewed.map(|_| browser))
+    }
+
+    /// Returns whether `cookie` belongs to the live session `handle`. The idle timeout is not renewed, because
+    /// applications ask this every few seconds while the user does nothing.
+    ///
+    /// # Errors
+    /// Same as [`Self::browser`].
+    pub async fn is_browser_session(&self, cookie: &str, handle: &str) -> Result<bool, ApiError> {
+        let Some((browser, _)) = self.load_session(cookie, browser_key).await? else {
+            return Ok(false);
+        };
+        Ok(browser.handle == handle && !self.lacks_required_mfa(&browser))
+    }
+
+    fn lacks_required_mfa(&self, browser: &Browser) -> bool {
+        !browser.proof.is_mfa() && self.requires_mfa(browser.principal)
     }
 
     /// Returns the pending session for a cookie, whose user still has to present a second factor.

@@ -239,6 +239,7 @@ pub fn openapi() -> String {
 pub fn router(aegis: Aegis, requests: RequestStore, health: Router) -> Router {
     let stateful_routes = scim::router()
         .merge(browser::console::router())
+        .merge(browser::session_check::router())
         .merge(http::forward_auth::router())
         .route("/", get(branding::start_page))
         .route("/internal/stranded", get(projects::list_stranded_projects))

@@ -13,6 +13,7 @@ pub(super) mod passkeys;
 mod prompts;
 mod registration;
 mod request;
+pub(super) mod session_check;
 mod sign_in;
 mod sign_out;
 
