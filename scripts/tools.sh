@@ -4,6 +4,7 @@
 readonly TOOLS=${XDG_CACHE_HOME:-$HOME/.cache}/hearth/tools
 readonly VERSIONS=(go=1.26.3 actionlint=1.7.12 cargo-nextest=0.9.132 cargo-deny=0.19.0 ruff=0.16.9 deadnix=1.3.1 weed=4.18 oauth2-proxy=7.15.1 npm=20 tofu=1.11.5 traefik=3.7.1)
 readonly FULL_VERSIONS=(kube-apiserver=1.34.3 gitea=1.25.5)
+readonly KEYCLOAK_VERSION=26.7.3 JAVA_VERSION=21
 
 # install_tool NAME VERSION PREFIX : conda-forge's build where micromamba is at hand, else from the tool's own registry.
 install_tool() {
@@ -118,6 +119,52 @@ install_console_packages() {
   fi
 }
 
+# A Java that tests find through JAVA_HOME. Debian 12's is too old for Keycloak.
+install_java() {
+  local prefix=$TOOLS/java-$JAVA_VERSION
+  if [ ! -x "$prefix/bin/java" ]; then
+    echo "installing Java $JAVA_VERSION into $prefix" >&2
+    rm -rf "$prefix"
+    micromamba create --quiet --yes --prefix "$prefix" -c conda-forge "openjdk=$JAVA_VERSION" >&2 || return 1
+  fi
+  export JAVA_HOME=$prefix/lib/jvm
+}
+
+# maven_dependency GOAL ARGUMENT... : Maven runs on Debian's Java, because conda-forge's ignores the machine's CA certificates.
+maven_dependency() {
+  env -u JAVA_HOME mvn --batch-mode --quiet --strict-checksums "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:$1" "${@:2}" >&2
+}
+
+# Keycloak, which tests/compat/keycloak/run finds through KEYCLOAK_HOME. It is built here once, so that it starts faster.
+install_keycloak() {
+  local prefix=$TOOLS/keycloak-$KEYCLOAK_VERSION
+  install_java || return 1
+  if [ ! -e "$prefix/.installed" ]; then
+    echo "installing Keycloak $KEYCLOAK_VERSION into $prefix" >&2
+    rm -rf "$prefix"
+    maven_dependency copy -DoutputDirectory="$prefix" -Dartifact="org.keycloak:keycloak-quarkus-dist:$KEYCLOAK_VERSION:tar.gz" || return 1
+    tar --extract --file "$prefix"/*.tar.gz --directory "$prefix" --strip-components 1 || return 1
+    rm "$prefix"/*.tar.gz
+    JAVA_OPTS_APPEND=-XX:TieredStopAtLevel=1 "$prefix/bin/kc.sh" build --db=dev-file >&2 || return 1
+    touch "$prefix/.installed"
+  fi
+  export KEYCLOAK_HOME=$prefix
+}
+
+# The libraries of the Spring application, which its test finds through SPRING_LIBRARIES.
+install_spring() {
+  local pom=tests/compat/keycloak/spring/pom.xml prefix
+  prefix=$TOOLS/spring-$(sha256sum <"$pom" | cut -c 1-12)
+  install_java || return 1
+  if [ ! -e "$prefix/.installed" ]; then
+    echo "installing Spring into $prefix" >&2
+    install -D -m 644 -t "$prefix" "$pom" || return 1
+    maven_dependency copy-dependencies --file "$prefix/pom.xml" -DoutputDirectory="$prefix/lib" || return 1
+    touch "$prefix/.installed"
+  fi
+  export SPRING_LIBRARIES=$prefix/lib
+}
+
 # install_tools [full] : installs what is missing and puts it on PATH. A check whose tool is missing fails, unless .config/expected-skips.txt allows the skip.
 install_tools() {
   local tool name version prefix tools=("${VERSIONS[@]}")
@@ -150,6 +197,9 @@ install_tools() {
   install_openapi_tools
   install_npm_tools
   install_console_packages
+  install_python_environment keycloak tests/compat/keycloak
+  [ "${1:-}" != full ] || install_keycloak || echo "warning: Keycloak could not be installed; it needs micromamba and Maven" >&2
+  [ "${1:-}" != full ] || install_spring || echo "warning: Spring could not be installed; it needs micromamba and Maven" >&2
   [ "${1:-}" != full ] || install_python_environment scim tests/compat/scim
   [ "${1:-}" != full ] || install_python_environment sushy tests/compat/redfish
 }

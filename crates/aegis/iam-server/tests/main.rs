@@ -20,6 +20,7 @@ mod forward_auth;
 mod gains;
 mod interop;
 mod issuers;
+mod keycloak;
 mod keys;
 mod labels;
 mod oauth_clients;

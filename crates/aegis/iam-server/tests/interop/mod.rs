@@ -7,9 +7,9 @@ mod forward_auth;
 mod gitea;
 mod kubernetes;
 mod nginx;
-mod node;
+pub(crate) mod node;
 mod oauth2_proxy;
-mod process;
+pub(crate) mod process;
 mod web;
 
 use std::path::{Path, PathBuf};

@@ -12,7 +12,7 @@ use super::{EMAIL, Provider, USER};
 use crate::common::relying_party::{CALLBACK, call};
 
 /// Returns the directory in which `./test` installed the npm packages, or `None` after reporting a skip.
-pub(super) fn npm_modules_dir() -> Option<PathBuf> {
+pub(crate) fn npm_modules_dir() -> Option<PathBuf> {
     let modules = std::env::var_os("NODE_PATH")
         .map(PathBuf::from)
         .filter(|path| path.join("oidc-provider").is_dir());

@@ -8,11 +8,11 @@ use std::time::Duration;
 use test_env::wait;
 
 /// Upper bound for every wait. It is generous because the host may be under load.
-pub(super) const PROCESS_TIMEOUT: Duration = Duration::from_secs(180);
+pub(crate) const PROCESS_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Returns a command for the installed program `name`, or `None` after reporting a skip. The environment is
 /// cleared except for `PATH`, so the program inherits no proxy or other settings.
-pub(super) fn find_program(name: &str) -> Option<Command> {
+pub(crate) fn find_program(name: &str) -> Option<Command> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let directories = std::env::split_paths(&path).chain([PathBuf::from("/usr/sbin")]);
     let Some(file) = directories
