@@ -49,8 +49,8 @@ pub(crate) struct BenchArgs {
     /// Path of the `hearthd` binary to measure. `./hearth build` creates it at the default path.
     #[arg(long, default_value = "target/release/hearthd")]
     pub(super) hearthd: PathBuf,
-    /// Path of the `hearth` CLI binary. `vm` uses it to control the running cluster, and `realm` to start a
-    /// new one.
+    /// Path of the `hearth` CLI binary. `vm` uses it to control the running cluster, and `realm` and
+    /// `tokens` to start a new one.
     #[arg(long, default_value = "target/release/hearth")]
     pub(super) hearth: PathBuf,
     /// For `vm`: comma-separated list of the parts to run. For `summary`, see --part.
@@ -107,6 +107,9 @@ pub(super) enum Benchmark {
     Realm,
     /// Measure the placement decisions per second of PlasmaVMC's scheduler. Uses only --seconds.
     Scheduler,
+    /// Compare Aegis's token grants per CPU-second with Keycloak's. Needs root, and `. scripts/tools.sh &&
+    /// install_keycloak` in the same shell. Uses only --rounds, --seconds and --hearth.
+    Tokens,
     /// On the cluster running on this host, compare VM start time and disk and network throughput with plain
     /// QEMU, measure snapshots, and compare backups with restic. Needs root and 28 GiB of disk space. Uses
     /// only --rounds, --hearth, --dir, --parts and --gib.

@@ -12,6 +12,7 @@ mod programs;
 mod realm;
 mod scheduler;
 mod summary;
+mod tokens;
 mod vm;
 
 use std::process::Command;
@@ -34,6 +35,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
         Benchmark::Fleet => fleet::run(args),
         Benchmark::Realm => realm::run(args),
         Benchmark::Scheduler => scheduler::run(args.seconds()),
+        Benchmark::Tokens => tokens::run(args),
         Benchmark::Vm => vm::run(args),
     }
 }

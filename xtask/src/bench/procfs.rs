@@ -39,6 +39,25 @@ pub(super) fn process_cpu_time(pid: u32) -> Result<Duration> {
     ticks_to_duration(tick_counts.sum())
 }
 
+/// Returns the CPU time of the process's running threads whose name contains `name`.
+pub(super) fn threads_cpu_time(pid: u32, name: &str) -> Result<Duration> {
+    let mut ticks = 0.0;
+    for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
+        // The thread may have exited meanwhile.
+        let stat = std::fs::read_to_string(thread?.path().join("stat")).unwrap_or_default();
+        if let Some((thread_name, fields)) = stat.rsplit_once(')')
+            && thread_name.contains(name)
+        {
+            // `utime` and `stime`.
+            let tick_counts = fields.split_whitespace().skip(11).take(2);
+            ticks += tick_counts
+                .filter_map(|text| text.parse::<f64>().ok())
+                .sum::<f64>();
+        }
+    }
+    ticks_to_duration(ticks)
+}
+
 /// Returns the CPU time that all processes and the kernel have used so far.
 pub(super) fn host_cpu_time() -> Result<Duration> {
     let stat = std::fs::read_to_string("/proc/stat")?;
