@@ -7,6 +7,7 @@ use std::str::FromStr;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
@@ -14,6 +15,8 @@ use subtle::ConstantTimeEq;
 const SECRET_BYTES: usize = 32;
 /// Maximum length of the handle that precedes the random part.
 const MAX_HANDLE_BYTES: usize = 64;
+/// `{"alg":"HS256","typ":"JWT"}` in base64url. It replaces the prefix in [`Secret::reveal_as_jwt`].
+const JWT_HEADER: &str = "eyJhbGciOiJIUzI1NiIsInR5cCI6IkpXVCJ9";
 
 /// The purpose of a secret. Each kind has its own prefix, so that secret scanners can find leaked ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -91,15 +94,19 @@ impl Secret {
     /// Returns [`SecretError`] if `text` is malformed or of another kind.
     pub fn parse(kind: SecretKind, text: &str) -> Result<Self, SecretError> {
         let mut parts = text.split('.');
-        let (Some(prefix), Some(handle), Some(secret), None) =
+        let (Some(prefix), Some(middle), Some(secret), None) =
             (parts.next(), parts.next(), parts.next(), parts.next())
         else {
             return Err(SecretError);
         };
         // Check the prefix before decoding, because most inputs are other kinds of credential.
-        if prefix != kind.prefix() {
+        let handle = if prefix == kind.prefix() {
+            middle.to_owned()
+        } else if prefix == JWT_HEADER && kind == SecretKind::AppRefresh {
+            handle_in_jwt(middle).ok_or(SecretError)?
+        } else {
             return Err(SecretError);
-        }
+        };
         let is_handle_char = |c: char| c.is_ascii_alphanumeric() || c == '-';
         let is_handle_valid =
             (1..=MAX_HANDLE_BYTES).contains(&handle.len()) && handle.chars().all(is_handle_char);
@@ -109,7 +116,7 @@ impl Secret {
         }
         Ok(Self {
             kind,
-            handle: handle.to_owned(),
+            handle,
             secret: secret.to_owned(),
         })
     }
@@ -126,11 +133,26 @@ impl Secret {
         format!("{}.{}.{}", self.kind.prefix(), self.handle, self.secret)
     }
 
+    /// Returns the plaintext of an OAuth client's refresh token in the shape of a JWT, because keycloak-js
+    /// fails on a refresh token that it cannot decode. The random part takes the place of the signature. The
+    /// payload is therefore not authenticated, and has nothing to trust but the handle.
+    #[must_use]
+    pub fn reveal_as_jwt(&self) -> String {
+        let payload = json!({"jti": self.handle, "typ": "Refresh"});
+        let payload = URL_SAFE_NO_PAD.encode(payload.to_string());
+        format!("{JWT_HEADER}.{payload}.{}", self.secret)
+    }
+
     /// Returns the hash to store.
     #[must_use]
     pub fn hash(&self) -> SecretHash {
         SecretHash::of(&self.secret)
     }
+}
+
+fn handle_in_jwt(payload: &str) -> Option<String> {
+    let claims: Value = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(payload).ok()?).ok()?;
+    claims["jti"].as_str().map(str::to_owned)
 }
 
 impl fmt::Debug for Secret {
@@ -202,6 +224,24 @@ mod tests {
         assert!(parsed.hash().matches(&secret.hash()));
         assert!(!text.contains(secret.hash().as_str()));
         assert!(!format!("{secret:?}").contains(&secret.secret));
+    }
+
+    #[test]
+    fn only_a_clients_refresh_token_may_have_the_shape_of_a_jwt() {
+        let secret = Secret::new(SecretKind::AppRefresh, "0199-a", &[3; SECRET_BYTES]);
+        let text = secret.reveal_as_jwt();
+        let parsed = Secret::parse(SecretKind::AppRefresh, &text).unwrap();
+        assert_eq!(parsed.reveal(), secret.reveal());
+        assert!(Secret::parse(SecretKind::Refresh, &text).is_err());
+
+        for payload in [r#"{"jti": "../x"}"#, r#"{"jti": 1}"#, "[]", "0199-a"] {
+            let text = format!(
+                "{JWT_HEADER}.{}.{}",
+                URL_SAFE_NO_PAD.encode(payload),
+                secret.secret
+            );
+            assert!(Secret::parse(SecretKind::AppRefresh, &text).is_err(), "{payload}");
+        }
     }
 
     #[test]

@@ -343,8 +343,13 @@ impl Aegis {
         nonce: Option<&str>,
     ) -> Result<TokenResponse, ApiError> {
         let issuance = Issuance::new(self, client, subject, refresh.handle().to_owned());
+        let refresh_token = if client.has_keycloak_format() {
+            refresh.reveal_as_jwt()
+        } else {
+            refresh.reveal()
+        };
         Ok(TokenResponse {
-            refresh_token: Some(refresh.reveal()),
+            refresh_token: Some(refresh_token),
             ..issuance.sign(nonce).await?
         })
     }
