@@ -281,6 +281,7 @@ pub fn server_metadata(issuer: &str) -> serde_json::Value {
         "revocation_endpoint": format!("{issuer}/oauth2/revoke"),
         "introspection_endpoint": format!("{issuer}/oauth2/introspect"),
         "end_session_endpoint": format!("{issuer}/oauth2/logout"),
+        "check_session_iframe": format!("{issuer}/oauth2/check-session"),
         "grant_types_supported": [
             "authorization_code", "refresh_token", "client_credentials", DEVICE_GRANT, EXCHANGE_GRANT
         ],
