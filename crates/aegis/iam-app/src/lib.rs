@@ -94,7 +94,7 @@ pub use lifecycle::restore::RevocationSnapshotFile;
 pub use lifecycle::setup::Secrets;
 pub use metrics::Metrics;
 pub use mutate::WithRevision;
-pub use registration::{CompletedRegistration, NewAccount, RegistrationDetails};
+pub use registration::{CompletedRegistration, NewAccount};
 pub use sessions::browser::Browser;
 pub use sessions::exchange::TokenExchangeRequest;
 pub use sessions::tokens::SessionError;

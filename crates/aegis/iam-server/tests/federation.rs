@@ -252,10 +252,6 @@ impl FakeProvider {
     }
 }
 
-pub(crate) async fn register_provider_that_creates_users(server: &Server, root: &str) {
-    FakeProvider::start_registered("corp", server, root).await;
-}
-
 #[tokio::test]
 async fn user_signs_in_through_another_aegis() {
     // Register the local server as a client of the upstream server, and the upstream as the provider `corp`.

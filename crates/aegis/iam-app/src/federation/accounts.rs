@@ -114,7 +114,7 @@ fn user_sync_commit(
 }
 
 impl ProviderRecord {
-    pub(crate) fn creates_users(&self) -> bool {
+    pub(super) fn creates_users(&self) -> bool {
         self.client.as_ref().is_some_and(|client| client.creates_users)
     }
 }

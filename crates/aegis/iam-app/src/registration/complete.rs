@@ -3,7 +3,6 @@
 use hearth_service::clock::now_ms;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
-use iam_authn::names::{self, FoldedName, NameKind};
 use iam_authn::{Secret, SecretKind};
 use iam_authz::Subject;
 use uuid::Uuid;
@@ -12,31 +11,17 @@ use super::{is_email_taken, require_open};
 use crate::aegis::Aegis;
 use crate::audit_log::actor::AuditActor;
 use crate::caller::Caller;
-use crate::errors::invalid;
 use crate::ldap::Ldap;
 use crate::mutate::Plan;
 use crate::policy::provision::UserSpec;
 use crate::sessions::browser::Browser;
 use crate::sign_in::browser::{AMR_PASSWORD, AuthenticatedUser, BrowserSignIn};
-use crate::store::trust_records::ProviderRecord;
 use crate::store::user_records::{PendingRegistrationRecord, REGISTRATIONS};
 use crate::store::{Commit, StoredEntry};
-
-/// Applications that come from Keycloak recognise a client's own tokens by a username with this prefix.
-const SERVICE_ACCOUNT_PREFIX: &str = "service-account-";
-
-/// What the form behind a registration link shows.
-pub struct RegistrationDetails {
-    pub email: String,
-    /// Whether the username must be the email address. That is so while an identity provider creates users:
-    /// their names are unknown until they first sign in, so any other name could be one of theirs.
-    pub is_email_the_username: bool,
-}
 
 /// What a visitor entered for the new account.
 #[derive(Clone, Copy)]
 pub struct NewAccount<'a> {
-    pub username: &'a str,
     pub given_name: &'a str,
     pub family_name: &'a str,
     pub password: &'a str,
@@ -50,9 +35,9 @@ pub struct CompletedRegistration {
 }
 
 impl NewAccount<'_> {
-    fn to_spec(self, username: &str, email: &str) -> UserSpec {
+    fn to_spec(self, email: &str) -> UserSpec {
         let mut spec = UserSpec::default();
-        username.clone_into(&mut spec.name);
+        email.clone_into(&mut spec.name);
         spec.profile.given_name = Some(self.given_name.to_owned());
         spec.profile.family_name = Some(self.family_name.to_owned());
         spec.profile.display_name = Some(format!("{} {}", self.given_name.trim(), self.family_name.trim()));
@@ -71,36 +56,12 @@ fn invalid_link() -> ApiError {
     .hint("register again")
 }
 
-fn name_taken() -> ApiError {
-    ApiError::new(ErrorKind::AlreadyExists, "this username is not available").hint("choose another one")
-}
-
 fn email_taken() -> ApiError {
     ApiError::new(
         ErrorKind::FailedPrecondition,
         "an account with this address already exists",
     )
-    .hint("sign in with it")
-}
-
-/// Validates a username, and refuses those that a visitor may not choose even if no user has them.
-fn check_username(text: &str, details: &RegistrationDetails) -> Result<String, ApiError> {
-    let username = names::validate(text, NameKind::User).map_err(|error| invalid(error.to_string()))?;
-    let folded = FoldedName::new(&username);
-    if folded.as_str().starts_with(SERVICE_ACCOUNT_PREFIX) {
-        return Err(name_taken());
-    }
-    if username.eq_ignore_ascii_case(&details.email) {
-        return Ok(username);
-    }
-    if details.is_email_the_username {
-        return Err(invalid("the username must be your email address"));
-    }
-    // At sign-in, a username takes precedence over another user's address.
-    if folded.as_str().contains('@') {
-        return Err(invalid("a username with `@` must be your own email address"));
-    }
-    Ok(username)
+    .hint("sign in with it, or ask an administrator")
 }
 
 impl Aegis {
@@ -122,40 +83,20 @@ impl Aegis {
         Ok((stored, record))
     }
 
-    async fn details_of(&self, record: &PendingRegistrationRecord) -> Result<RegistrationDetails, ApiError> {
-        let providers = self.provider_records().await?;
-        Ok(RegistrationDetails {
-            email: record.email.clone(),
-            is_email_the_username: providers.iter().any(ProviderRecord::creates_users),
-        })
-    }
-
-    /// Describes the registration that a link belongs to, without using the link up.
+    /// Returns the address that a link verifies, without using the link up.
     ///
     /// # Errors
     /// 404 for an invalid link, or if registration is off.
-    pub async fn registration_details(&self, token: &str) -> Result<RegistrationDetails, ApiError> {
+    pub async fn registration_email(&self, token: &str) -> Result<String, ApiError> {
         let (_, record) = self.verify_registration(token).await?;
-        self.details_of(&record).await
-    }
-
-    /// Refuses a name or address of an LDAP user. A local user with it would keep that user from signing in.
-    async fn refuse_directory_user(&self, username: &str, email: &str) -> Result<(), ApiError> {
-        let ldap = Ldap::new(self);
-        if ldap.has_user(email).await? {
-            return Err(email_taken());
-        }
-        if ldap.has_user(username).await? {
-            return Err(name_taken());
-        }
-        Ok(())
+        Ok(record.email)
     }
 
     /// Creates the account of a registration link, and signs the browser in.
     ///
     /// # Errors
-    /// 400 for an invalid name or a weak password and 409 for a name in use, which leave the link valid; 404 for
-    /// an invalid link; 412 if the address has an account; 429 after too many attempts.
+    /// 400 for a weak password, which leaves the link valid; 404 for an invalid link; 412 if the address has an
+    /// account; 429 after too many attempts.
     pub async fn complete_registration(
         &self,
         token: &str,
@@ -164,23 +105,25 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<CompletedRegistration, ApiError> {
         let (stored, record) = self.verify_registration(token).await?;
-        // Each attempt shows whether a username is in use.
         self.inner
             .self_service_limiter
             .admit_request(caller.origin.address)?;
-        let username = check_username(account.username, &self.details_of(&record).await?)?;
-        self.refuse_directory_user(&username, &record.email).await?;
-        let hash = self.hash_new_password(account.password, &username).await?;
+        let email = &record.email;
+        // A local user with an LDAP user's address would keep that user from signing in.
+        if Ldap::new(self).has_user(email).await? {
+            return Err(email_taken());
+        }
+        let hash = self.hash_new_password(account.password, email).await?;
 
         let id = PrincipalId::from_uuid(Uuid::now_v7());
-        let spec = account.to_spec(&username, &record.email);
+        let spec = account.to_spec(email);
         let actor = AuditActor {
             credential: "link".to_owned(),
-            ..AuditActor::principal(&Subject::User(id), &username, caller)
+            ..AuditActor::principal(&Subject::User(id), email, caller)
         };
         let creation = self.mutate_as(&actor, |snapshot| {
             require_open(snapshot)?;
-            if is_email_taken(snapshot, &record.email) {
+            if is_email_taken(snapshot, email) {
                 return Err(email_taken());
             }
             // The link is used up in the transaction that creates the user.
@@ -193,7 +136,7 @@ impl Aegis {
                     .put_and_return_user(snapshot, id, &spec)
                     .map_err(|error| match error.kind {
                         // That error would name the other user.
-                        ErrorKind::AlreadyExists => name_taken(),
+                        ErrorKind::AlreadyExists => email_taken(),
                         _ => error,
                     })?;
             Ok(Plan {
@@ -201,7 +144,7 @@ impl Aegis {
                 commit: commit.join_default_groups(snapshot, id)?,
                 action: "user.register",
                 target: format!("user/{id}"),
-                detail: format!("{username}, with {}", record.email),
+                detail: email.clone(),
             })
         });
         let created = creation.await?.value;

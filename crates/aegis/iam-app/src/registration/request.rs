@@ -9,7 +9,7 @@ use hearth_service::clock::now_ms;
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_authn::{Secret, SecretKind};
 
-use super::is_email_taken;
+use super::{check_as_username, is_email_taken};
 use crate::aegis::Aegis;
 use crate::caller::Caller;
 use crate::crypto::{digest, random_bytes};
@@ -60,6 +60,7 @@ impl Aegis {
     ) -> Result<(), ApiError> {
         self.require_registration()?;
         let email = clean_email(Some(email))?.ok_or_else(|| invalid("enter your email address"))?;
+        check_as_username(&email)?;
         self.inner
             .anonymous_writes
             .registrations
@@ -146,11 +147,11 @@ impl Aegis {
         let instructions = if is_email_taken(&self.authorizer().snapshot(), email) {
             format!(
                 "An account with this address already exists. Sign in with the address, or ask for a new \
-                 password:\n\n{origin}/account/forgot"
+                 password:\n\n{origin}/account/forgot\n\nIf no further message arrives, ask an administrator."
             )
         } else {
             format!(
-                "Open this link to choose a username and a password:\n\n\
+                "Open this link to choose a password:\n\n\
                  {origin}/account/create?token={}\n\nIt works once and expires within an hour.",
                 token.reveal()
             )

@@ -533,10 +533,9 @@ async fn a_registration_cannot_take_what_the_directory_owns() {
 
     // Nothing is synchronized yet, so only the directory knows `ada`.
     let link = registration_link(&server, &mut mailbox, "ada@example.org").await;
-    assert_eq!(create_account(&server, &link, "lovelace").await.status, 412);
+    assert_eq!(create_account(&server, &link).await.status, 412);
     let link = registration_link(&server, &mut mailbox, "eve@example.net").await;
-    assert_eq!(create_account(&server, &link, "Ada").await.status, 409);
-    assert_eq!(create_account(&server, &link, "eve").await.status, 303);
+    assert_eq!(create_account(&server, &link).await.status, 303);
 
     // Nor do the directory's users and groups take part in default groups.
     api.expect(200, "PUT /v1/groups/everyone", json!({"members": []}))
@@ -553,5 +552,5 @@ async fn a_registration_cannot_take_what_the_directory_owns() {
 
     slapd.process.kill().await.unwrap();
     let link = registration_link(&server, &mut mailbox, "kim@example.net").await;
-    assert_eq!(create_account(&server, &link, "kim").await.status, 503);
+    assert_eq!(create_account(&server, &link).await.status, 503);
 }

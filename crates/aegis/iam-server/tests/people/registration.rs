@@ -5,6 +5,7 @@ use iam_authn::{Secret, SecretKind};
 use iam_server::store::Commit;
 use serde_json::{Value, json};
 
+use super::import::{import, outcomes};
 use super::links::Mailbox;
 use super::mfa::is_signed_in;
 use super::{Api, NEW_PASSWORD, sign_in};
@@ -40,17 +41,12 @@ pub(super) async fn registration_link(server: &Server, mailbox: &mut Mailbox, em
     mailbox.link_for(email).await
 }
 
-async fn submit_account(
-    server: &Server,
-    browser: &mut Browser,
-    link: &str,
-    username: &str,
-    password: &str,
-) -> TestResponse {
+async fn submit_account(server: &Server, browser: &mut Browser, link: &str, password: &str) -> TestResponse {
     let token = parameter(link, "token").unwrap();
     let fields = [
         ("token", token.as_str()),
-        ("username", username),
+        // The form has no such field, and the server must ignore it.
+        ("username", "jdoe"),
         ("given_name", "Ada"),
         ("family_name", "Lovelace"),
         ("new_password", password),
@@ -59,8 +55,8 @@ async fn submit_account(
     browser.submit(server, "/account/create", &fields).await
 }
 
-pub(super) async fn create_account(server: &Server, link: &str, username: &str) -> TestResponse {
-    submit_account(server, &mut Browser::default(), link, username, NEW_PASSWORD).await
+pub(super) async fn create_account(server: &Server, link: &str) -> TestResponse {
+    submit_account(server, &mut Browser::default(), link, NEW_PASSWORD).await
 }
 
 /// Makes all pending registrations older.
@@ -112,18 +108,20 @@ async fn a_visitor_registers_and_returns_to_the_application() {
     assert!(browser.cookie.is_none());
     assert_eq!(api.get("/v1/users").await["items"].as_array().unwrap().len(), 1);
 
-    let consent_page = submit_account(&server, &mut browser, &link, "ada", NEW_PASSWORD).await;
+    let consent_page = submit_account(&server, &mut browser, &link, NEW_PASSWORD).await;
     let redirect = browser.consent(&server, &consent_page, "agree").await;
     let code = parameter(&redirect_target(&redirect).unwrap(), "code").unwrap();
     let id_claims = claims(&shop.redeem(&server, &code).await.str("/id_token"));
+    assert_eq!(id_claims["preferred_username"], EMAIL);
     assert_eq!(id_claims["name"], "Ada Lovelace");
     assert_eq!(id_claims["email_verified"], true);
     assert_eq!(id_claims["groups"], json!(["customers"]));
     assert_eq!(sign_in(&server, EMAIL, NEW_PASSWORD).await.status, 200);
 
     // The link works once, even if its address becomes free again.
-    api.expect(204, "DELETE /v1/users/ada", Value::Null).await;
-    assert_eq!(create_account(&server, &link, "ada").await.status, 404);
+    api.expect(204, &format!("DELETE /v1/users/{EMAIL}"), Value::Null)
+        .await;
+    assert_eq!(create_account(&server, &link).await.status, 404);
 }
 
 #[tokio::test]
@@ -153,7 +151,7 @@ async fn registration_needs_its_setting_and_an_smtp_server() {
     assert!(is_offered().await);
     let link = registration_link(&server, &mut mailbox, EMAIL).await;
     api.change_settings(json!({"self_registration": false})).await;
-    assert_eq!(create_account(&server, &link, "ada").await.status, 404);
+    assert_eq!(create_account(&server, &link).await.status, 404);
 
     open_registration(api).await;
     api.expect(204, "DELETE /v1/smtp", Value::Null).await;
@@ -174,9 +172,9 @@ async fn a_forged_or_expired_link_is_refused() {
         "?token={}",
         Secret::new(SecretKind::UserLink, token.handle(), &[1; 32]).reveal()
     );
-    assert_eq!(create_account(&server, &expired, "ada").await.status, 404);
-    assert_eq!(create_account(&server, &forged, "ada").await.status, 404);
-    assert_eq!(create_account(&server, &link, "ada").await.status, 303);
+    assert_eq!(create_account(&server, &expired).await.status, 404);
+    assert_eq!(create_account(&server, &forged).await.status, 404);
+    assert_eq!(create_account(&server, &link).await.status, 303);
 }
 
 #[tokio::test]
@@ -202,38 +200,41 @@ async fn only_the_message_says_that_an_address_is_taken() {
     // The address gets an account before the link is used.
     let link = mailbox.link_for(EMAIL).await;
     api.expect(201, "POST /v1/users", json!({"name": EMAIL})).await;
-    assert_eq!(create_account(&server, &link, "ada").await.status, 412);
+    assert_eq!(create_account(&server, &link).await.status, 412);
 }
 
 #[tokio::test]
-async fn a_refused_name_or_password_leaves_the_link_valid() {
+async fn a_refused_password_leaves_the_link_valid() {
     let Some((server, _, mut mailbox)) = start().await else {
         return;
     };
     let link = registration_link(&server, &mut mailbox, EMAIL).await;
-    for (username, password, status) in [
-        ("ROOT", NEW_PASSWORD, 409),
-        ("Service-Account-shop", NEW_PASSWORD, 409),
-        ("kim@example.org", NEW_PASSWORD, 400),
-        ("client/shop", NEW_PASSWORD, 400),
-        ("", NEW_PASSWORD, 400),
-        ("ada", "password123", 400),
-        (EMAIL, NEW_PASSWORD, 303),
-    ] {
-        let response = submit_account(&server, &mut Browser::default(), &link, username, password).await;
-        assert_eq!(response.status, status, "{username}: {}", response.text);
+    let refused = submit_account(&server, &mut Browser::default(), &link, "password123").await;
+    assert_eq!(refused.status, 400, "{}", refused.text);
+    assert_eq!(create_account(&server, &link).await.status, 303);
+}
+
+#[tokio::test]
+async fn an_address_that_cannot_be_a_username_is_refused() {
+    let Some((server, _, _mailbox)) = start().await else {
+        return;
+    };
+    for email in ["Service-Account-shop@example.org", "client/shop@example.org"] {
+        assert_eq!(request(&server, email).await.status, 400, "{email}");
     }
 }
 
 #[tokio::test]
-async fn beside_a_provider_that_creates_users_the_address_is_the_username() {
+async fn a_later_import_does_not_adopt_a_visitors_account() {
     let Some((server, root, mut mailbox)) = start().await else {
         return;
     };
-    crate::federation::register_provider_that_creates_users(&server, &root).await;
     let link = registration_link(&server, &mut mailbox, EMAIL).await;
-    assert_eq!(create_account(&server, &link, "ada").await.status, 400);
-    assert_eq!(create_account(&server, &link, EMAIL).await.status, 303);
+    assert_eq!(create_account(&server, &link).await.status, 303);
+    let csv = "username,email,groups\njdoe,jdoe@corp.example,admins\n";
+    let report = import(Api::new(&server, &root), "", csv).await;
+    assert_eq!(outcomes(&report), ["created"], "{}", report.text);
+    assert_eq!(sign_in(&server, "jdoe", NEW_PASSWORD).await.status, 401);
 }
 
 #[tokio::test]
@@ -246,7 +247,7 @@ async fn a_new_user_must_set_up_a_required_second_factor() {
         .change_settings(json!({"require_mfa": true}))
         .await;
     let mut browser = Browser::default();
-    let page = submit_account(&server, &mut browser, &link, "ada", NEW_PASSWORD).await;
+    let page = submit_account(&server, &mut browser, &link, NEW_PASSWORD).await;
     assert!(page.text.contains("/second-factor/enrol"), "{}", page.text);
     assert!(!is_signed_in(&server, &browser).await);
 }

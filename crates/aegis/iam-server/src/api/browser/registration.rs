@@ -5,10 +5,10 @@ use askama::Template;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use hearth_api::{Query, routes};
-use hearth_service::error::{ErrorKind, http_status};
+use hearth_service::error::ErrorKind;
 use iam_app::http::pages::{Notice, PageForm, error_page, message_page, page};
 use iam_app::http::return_to::ReturnTo;
-use iam_app::{Aegis, Caller, NewAccount, RegistrationDetails};
+use iam_app::{Aegis, Caller, NewAccount};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
@@ -30,7 +30,7 @@ struct RegisterPage<'a> {
 #[template(path = "create_account.html")]
 struct CreateAccountPage<'a> {
     notice: Notice,
-    details: RegistrationDetails,
+    email: String,
     form: &'a NewAccountForm,
 }
 
@@ -55,7 +55,6 @@ pub(super) struct RegistrationForm {
 #[serde(default)]
 pub(super) struct NewAccountForm {
     token: String,
-    username: String,
     given_name: String,
     family_name: String,
     new_password: String,
@@ -121,16 +120,8 @@ async fn submit_registration(
 
 /// Renders the form behind a registration link, with the values of `form` except the passwords.
 async fn account_form(aegis: &Aegis, status: StatusCode, form: &NewAccountForm, notice: Notice) -> Response {
-    match aegis.registration_details(&form.token).await {
-        Ok(details) => page(
-            status,
-            TITLE,
-            &CreateAccountPage {
-                notice,
-                details,
-                form,
-            },
-        ),
+    match aegis.registration_email(&form.token).await {
+        Ok(email) => page(status, TITLE, &CreateAccountPage { notice, email, form }),
         Err(error) => error_page(error),
     }
 }
@@ -174,7 +165,6 @@ async fn submit_create_account(
         Err(response) => return *response,
     };
     let account = NewAccount {
-        username: &form.username,
         given_name: &form.given_name,
         family_name: &form.family_name,
         password: &form.new_password,
@@ -190,9 +180,9 @@ async fn submit_create_account(
             let return_to = ReturnTo::parse(&completed.return_to).unwrap_or(ReturnTo::Account);
             after_first_factor(&aegis, &return_to, completed.signed_in, &caller).await
         }
-        // The name or the password is not acceptable, so let the visitor try again.
-        Err(error) if matches!(error.kind, ErrorKind::InvalidArgument | ErrorKind::AlreadyExists) => {
-            account_form(&aegis, http_status(error.kind), &form, Notice::failure(&error)).await
+        // A name or the password is not acceptable, so let the visitor try again.
+        Err(error) if error.kind == ErrorKind::InvalidArgument => {
+            account_form(&aegis, StatusCode::BAD_REQUEST, &form, Notice::failure(&error)).await
         }
         Err(error) => error_page(error),
     }
