@@ -120,3 +120,26 @@ async fn the_address_gets_no_reset_link() {
     // Messages arrive in order, so none was sent for the first two requests.
     mailbox.link_for("root@example.org").await;
 }
+
+#[tokio::test]
+async fn an_export_keeps_who_signs_in_with_an_address() {
+    for has_shared_address in [false, true] {
+        let (server, root) = bootstrapped().await;
+        let api = Api::new(&server, &root);
+        import_realm(api, json!({})).await;
+        server.create_user(&root, "ada").await;
+        set_unverified_email(api, "ada", "ada@example.org").await;
+        if has_shared_address {
+            set_unverified_email(api, "root", "ada@example.org").await;
+        }
+        let export = api
+            .expect(200, "POST /v1/user-exports", json!({"credentials": true}))
+            .await;
+
+        let (other, other_root) = bootstrapped().await;
+        import(Api::new(&other, &other_root), "", &export.str("/document")).await;
+        assert!(signs_in(&other, EMAIL).await, "{has_shared_address}");
+        assert_eq!(sign_in(&other, "ada", PASSWORD).await.status, 200);
+        assert_eq!(sign_in(&other, "ada@example.org", PASSWORD).await.status, 401);
+    }
+}

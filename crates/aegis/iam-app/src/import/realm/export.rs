@@ -24,7 +24,9 @@ use super::native::{
     CLIENT_ATTRIBUTE, NativeClient, NativeRealm, ORIGIN_ATTRIBUTE, REALMS_ATTRIBUTE, SCOPES_ATTRIBUTE,
 };
 use super::skipped::Skipped;
-use super::users::{DIRECTORY_ID_ATTRIBUTE, DISPLAY_NAME_ATTRIBUTE, REQUIRE_MFA_ATTRIBUTE};
+use super::users::{
+    DIRECTORY_ID_ATTRIBUTE, DISPLAY_NAME_ATTRIBUTE, EMAIL_SIGN_IN_ATTRIBUTE, REQUIRE_MFA_ATTRIBUTE,
+};
 use crate::aegis::Aegis;
 use crate::audit_log::actor::AuditActor;
 use crate::import::limits::run_blocking;
@@ -318,6 +320,10 @@ impl Export {
         for (key, value) in [
             (DISPLAY_NAME_ATTRIBUTE, profile.display_name),
             (DIRECTORY_ID_ATTRIBUTE, profile.directory_id),
+            (
+                EMAIL_SIGN_IN_ATTRIBUTE,
+                profile.sign_in_email.map(|_| "true".to_owned()),
+            ),
             (REQUIRE_MFA_ATTRIBUTE, requires_mfa.then(|| "true".to_owned())),
         ] {
             attributes.remove(key);

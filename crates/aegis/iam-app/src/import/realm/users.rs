@@ -44,6 +44,7 @@ const MAX_LDAP_ID_BYTES: usize = 64;
 // The attributes in which an export stores values that Keycloak has no field for.
 pub(super) const DISPLAY_NAME_ATTRIBUTE: &str = "hearth.displayName";
 pub(super) const DIRECTORY_ID_ATTRIBUTE: &str = "hearth.directoryId";
+pub(super) const EMAIL_SIGN_IN_ATTRIBUTE: &str = "hearth.emailSignIn";
 pub(super) const REQUIRE_MFA_ATTRIBUTE: &str = "hearth.requireMfa";
 
 /// Parses an ID from the file if the user or group can keep it. It must be a UUID in Aegis's canonical form,
@@ -91,8 +92,12 @@ impl User {
 
     /// Returns the user's address if it is not verified and the realm accepts it as a login name.
     fn unverified_login_email(&self, realm: &Realm) -> Option<&str> {
-        let accepts_addresses =
-            realm.login_with_email_allowed != Some(false) && realm.duplicate_emails_allowed != Some(true);
+        // Hearth decides this for each user, and Keycloak for the whole realm.
+        let accepts_addresses = if realm.is_hearth_export() {
+            self.attribute(EMAIL_SIGN_IN_ATTRIBUTE).is_some()
+        } else {
+            realm.login_with_email_allowed != Some(false) && realm.duplicate_emails_allowed != Some(true)
+        };
         let email = self.email.as_deref()?.trim();
         (accepts_addresses && !self.email_verified && !email.is_empty()).then_some(email)
     }
