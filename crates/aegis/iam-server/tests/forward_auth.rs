@@ -95,6 +95,8 @@ async fn only_a_navigation_is_redirected() {
     for (headers, status) in [
         ([NAVIGATION].as_slice(), 303),
         (&[html], 303),
+        (&[html, ("sec-fetch-mode", "same-origin")], 303),
+        (&[("sec-fetch-mode", "same-origin")], 401),
         (&[], 401),
         (&[("accept", "*/*")], 401),
         (&[html, ("sec-fetch-mode", "cors")], 401),

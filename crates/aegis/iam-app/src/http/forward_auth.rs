@@ -197,14 +197,18 @@ impl<'a> ForwardedRequest<'a> {
         if !matches!(self.method, "GET" | "HEAD") {
             return false;
         }
-        if let Some(mode) = self.header("sec-fetch-mode") {
-            return mode == "navigate";
-        }
-        // Browsers send `Sec-Fetch-Mode` only over HTTPS.
         let accepts_html = self
             .header("accept")
             .is_some_and(|accept| accept.contains("text/html"));
-        accepts_html && self.header("x-requested-with") != Some("XMLHttpRequest")
+        match self.header("sec-fetch-mode") {
+            Some("navigate") => true,
+            // A navigation that a service worker passes on can have the mode `same-origin`. Over HTTP, browsers
+            // send no mode.
+            Some("same-origin") | None => {
+                accepts_html && self.header("x-requested-with") != Some("XMLHttpRequest")
+            }
+            Some(_) => false,
+        }
     }
 
     /// Builds a refusal that a script of an allowed origin can read.
