@@ -91,7 +91,8 @@ impl Aegis {
         for stored in self.store().list(BROWSERS).await? {
             let record: BrowserRecord = stored.read()?;
             if record.principal == user_id {
-                let mut view = session_view(&stored.key, SignInKind::Browser, record.end_ms);
+                let end_ms = self.current_end_ms(&record);
+                let mut view = session_view(&stored.key, SignInKind::Browser, end_ms);
                 view.address = Some(record.address);
                 sessions.push(view);
             }

@@ -45,6 +45,13 @@ impl Aegis {
         (now < end_ms).then_some(record)
     }
 
+    /// Returns when the session ends unless it is used. A lifetime may have been shortened since its last use.
+    pub(crate) fn current_end_ms(&self, record: &BrowserRecord) -> u64 {
+        let lifetimes = self.session_lifetimes();
+        let latest_end_ms = lifetimes.browser_end_ms(record.proof.at_s, record.remembered, now_ms());
+        record.end_ms.min(latest_end_ms)
+    }
+
     /// Returns how long the browser should keep the session's cookie, in seconds. `None` means until it closes.
     pub(crate) fn cookie_lifetime_s(&self, browser: &Browser) -> Option<u64> {
         browser.remembered.then(|| self.session_lifetimes().remembered_s)

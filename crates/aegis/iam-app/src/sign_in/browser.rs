@@ -102,10 +102,11 @@ impl Aegis {
     /// # Errors
     /// Same as [`Self::browser`].
     pub async fn is_browser_session(&self, cookie: &str, handle: &str) -> Result<bool, ApiError> {
-        let Some((browser, _)) = self.load_session(cookie, browser_key).await? else {
+        let Some((browser, stored)) = self.load_session(cookie, browser_key).await? else {
             return Ok(false);
         };
-        Ok(browser.handle == handle && !self.lacks_required_mfa(&browser))
+        let is_live = now_ms() < self.current_end_ms(&stored.read()?);
+        Ok(is_live && browser.handle == handle && !self.lacks_required_mfa(&browser))
     }
 
     fn lacks_required_mfa(&self, browser: &Browser) -> bool {
