@@ -277,6 +277,8 @@ pub(super) async fn run(env: &Env, command: Iam) -> Result<()> {
         | Iam::Project(_)
         | Iam::ServiceAccount(_)
         | Iam::Client(_)
+        | Iam::ClientScope(_)
+        | Iam::Realm(_)
         | Iam::Application(_)
         | Iam::Session(_)
         | Iam::Binding(_)
