@@ -109,7 +109,7 @@ impl Provider {
             }
             Ok(count)
         };
-        let clients = self.refresh_tokens.iter_mut().map(|token| run_client(token));
+        let clients = self.refresh_tokens.iter_mut().map(run_client);
         let counts = futures::future::try_join_all(clients).await?;
 
         let cpu = self.cpu_time()?.saturating_sub(cpu_before);
