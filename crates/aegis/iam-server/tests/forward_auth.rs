@@ -25,7 +25,12 @@ async fn start() -> (Server, String, RelyingParty) {
 }
 
 /// Sends `request`, such as `GET /forward-auth/wiki`, about the application's `uri`.
-async fn send(server: &Server, request: &str, uri: &str, headers: &[(&str, &str)]) -> TestResponse {
+pub(crate) async fn send(
+    server: &Server,
+    request: &str,
+    uri: &str,
+    headers: &[(&str, &str)],
+) -> TestResponse {
     let (method, path) = request.split_once(' ').unwrap();
     let mut request = Request::builder()
         .method(method)

@@ -452,5 +452,8 @@ async fn an_audience_opens_no_protected_application_outside_the_realm() {
     let tokens = imported_client("billing").token(&server, &grant).await;
     let token = tokens.str("/access_token");
     assert_eq!(claims(&token)["aud"], "payroll-api");
-    assert_eq!(server.get("/forward-auth/payroll-api", &token).await.status, 401);
+    let bearer = format!("Bearer {token}");
+    let headers = [("authorization", bearer.as_str())];
+    let response = crate::forward_auth::send(&server, "GET /forward-auth/payroll-api", "/", &headers).await;
+    assert_eq!(response.status, 401, "{}", response.text);
 }
