@@ -1,7 +1,7 @@
 //! CORS middleware for applications that run in a browser.
 //!
-//! Credentialed requests are never allowed. These endpoints read no cookies, and the pages that do read
-//! cookies get no CORS headers.
+//! These endpoints read no cookies, so an origin gains nothing from being allowed to send them. The pages
+//! that do read cookies get no CORS headers.
 
 use axum::extract::{Request, State};
 use axum::http::{HeaderValue, Method, StatusCode, header};
@@ -10,6 +10,7 @@ use axum::response::{IntoResponse as _, Response};
 use hearth_service::error::ApiError;
 
 use crate::aegis::Aegis;
+use crate::state::openid::OriginAccess;
 
 /// Paths that any origin may read.
 const PUBLIC_PATHS: [&str; 4] = [
@@ -32,17 +33,19 @@ pub(super) async fn handle(State(aegis): State<Aegis>, request: Request, next: N
         return next.run(request).await;
     }
 
-    // `None` leaves out the CORS headers, so that the browser withholds the response from the script.
     let request_origin = request.headers().get(header::ORIGIN).cloned();
+    let access = match request_origin.as_ref().filter(|_| !is_public) {
+        Some(origin) => match aegis.origin_access(origin.to_str().unwrap_or_default()).await {
+            Ok(access) => access,
+            Err(error) => return ApiError::from(error).into_response(),
+        },
+        None => OriginAccess::Denied,
+    };
+    // `None` leaves out the CORS headers, so that the browser withholds the response from the script.
     let allowed_origin = if is_public {
         Some(HeaderValue::from_static("*"))
-    } else if let Some(origin) = request_origin {
-        match aegis.is_client_origin(origin.to_str().unwrap_or_default()).await {
-            Ok(is_registered) => is_registered.then_some(origin),
-            Err(error) => return ApiError::from(error).into_response(),
-        }
     } else {
-        None
+        request_origin.filter(|_| access != OriginAccess::Denied)
     };
 
     let is_preflight = request.method() == Method::OPTIONS
@@ -72,6 +75,12 @@ pub(super) async fn handle(State(aegis): State<Aegis>, request: Request, next: N
         headers.insert(
             header::ACCESS_CONTROL_EXPOSE_HEADERS,
             HeaderValue::from_static("www-authenticate"),
+        );
+    }
+    if access == OriginAccess::WithCredentials {
+        headers.insert(
+            header::ACCESS_CONTROL_ALLOW_CREDENTIALS,
+            HeaderValue::from_static("true"),
         );
     }
     response

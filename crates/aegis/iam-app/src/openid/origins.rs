@@ -1,13 +1,13 @@
 //! The web origins that may make cross-origin (CORS) requests to the OAuth endpoints.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 
 use hearth_service::error::ApiError;
 use url::Url;
 
 use super::clients::Client;
 use crate::aegis::Aegis;
-use crate::state::openid::CachedOrigins;
+use crate::state::openid::{CachedOrigins, OriginAccess};
 use crate::store::StoreError;
 
 /// Returns the origin of an http(s) URL, serialized as in a browser's `Origin` header.
@@ -22,6 +22,15 @@ impl Client {
         let redirect_origins = self.record.redirect_uris.iter().filter_map(|uri| origin_of(uri));
         redirect_origins.chain(self.options.allowed_origins.iter().cloned())
     }
+
+    /// keycloak-js sends its token requests with credentials, and fails unless the response allows them.
+    fn origin_access(&self) -> OriginAccess {
+        if self.has_keycloak_format() {
+            OriginAccess::WithCredentials
+        } else {
+            OriginAccess::WithoutCredentials
+        }
+    }
 }
 
 impl Aegis {
@@ -33,8 +42,8 @@ impl Aegis {
         }))
     }
 
-    /// Returns whether any OAuth client has registered this origin.
-    pub async fn is_client_origin(&self, origin: &str) -> Result<bool, StoreError> {
+    /// Returns the most that any OAuth client allows this origin.
+    pub(crate) async fn origin_access(&self, origin: &str) -> Result<OriginAccess, StoreError> {
         // Every change of a client is a change of the policy, so the cache is valid until the policy's
         // revision advances.
         let revision = self.authorizer().snapshot().revision();
@@ -42,15 +51,18 @@ impl Aegis {
         if let Some(cached) = &*cache
             && cached.revision >= revision
         {
-            return Ok(cached.origins.contains(origin));
+            return Ok(cached.origins.get(origin).copied().unwrap_or_default());
         }
 
-        let mut origins = HashSet::new();
+        let mut origins = HashMap::new();
         for client in self.all_clients().await? {
-            origins.extend(client.origins());
+            for client_origin in client.origins() {
+                let access = origins.entry(client_origin).or_default();
+                *access = client.origin_access().max(*access);
+            }
         }
-        let is_registered = origins.contains(origin);
+        let access = origins.get(origin).copied().unwrap_or_default();
         *cache = Some(CachedOrigins { revision, origins });
-        Ok(is_registered)
+        Ok(access)
     }
 }

@@ -1,6 +1,6 @@
 //! The caches of the OpenID Connect provider.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use iam_authn::openid::RsaKey;
@@ -37,5 +37,14 @@ impl RsaKeyCache {
 #[derive(Default)]
 pub(crate) struct CachedOrigins {
     pub(crate) revision: i64,
-    pub(crate) origins: HashSet<String>,
+    pub(crate) origins: HashMap<String, OriginAccess>,
+}
+
+/// Which cross-origin requests to the OAuth endpoints an origin may make, from least to most.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum OriginAccess {
+    #[default]
+    Denied,
+    WithoutCredentials,
+    WithCredentials,
 }

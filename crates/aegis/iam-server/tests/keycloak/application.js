@@ -3,14 +3,16 @@
 import Keycloak from "/lib/keycloak.js";
 
 const url = document.body.dataset.server;
-const keycloak = new Keycloak({ url, realm: "web", clientId: "spa" });
 
 // The first segment of the path selects how the application starts.
+const mode = location.pathname.split("/")[1];
+const keycloak = new Keycloak(mode === "generic" ? { oidcProvider: url, clientId: "generic" } : { url, realm: "web", clientId: "spa" });
 const options = {
   required: { onLoad: "login-required" },
+  generic: { onLoad: "login-required", scope: "profile" },
   check: { onLoad: "check-sso" },
   silent: { onLoad: "check-sso", silentCheckSsoRedirectUri: `${location.origin}/silent-check-sso.html` },
-}[location.pathname.split("/")[1]];
+}[mode];
 
 // A redirect through the server loads the page a second time.
 const loads = Number(sessionStorage.getItem(location.pathname)) + 1;

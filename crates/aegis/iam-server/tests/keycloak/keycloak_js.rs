@@ -76,6 +76,22 @@ impl Application {
     }
 }
 
+/// Creates a client outside the realm, with the settings that keycloak-js needs.
+async fn create_generic_client(provider: &Provider, origin: &str) {
+    let client = json!({
+        "name": "generic",
+        "public": true,
+        "redirect_uris": [format!("{origin}/generic/start")],
+        "settings": {"first_party": true},
+        "protocol": {"token_format": "keycloak", "allow_fragment_response": true, "silent_sign_in": true},
+    });
+    let created = provider
+        .server
+        .post("/v1/clients", Some(&provider.root), &client)
+        .await;
+    assert_eq!(created.status, 201, "{}", created.text);
+}
+
 /// Opens `path`, and waits until the application has started there with `user`.
 async fn expect_start(browser: &Driver, origin: &str, path: &str, user: &str, loads: u32) {
     browser.open(&format!("{origin}{path}")).await;
@@ -107,6 +123,8 @@ async fn check_same_site(browser: &Driver, origin: &str) {
 
     sign_in_at_deep_link(browser, origin, "/required/orders/42").await;
     // keycloak-js asks the session frame first, and drops its tokens unless the answer is `unchanged`.
+    refresh(browser).await;
+    expect_start(browser, origin, "/generic/start", "user-a", 2).await;
     refresh(browser).await;
     expect_start(browser, origin, "/check/after", "user-a (editor)", 2).await;
     expect_start(browser, origin, "/silent/after", "user-a (editor)", 1).await;
@@ -142,6 +160,7 @@ async fn keycloak_js_works_with_its_defaults() {
     let application_dir = tempfile::tempdir().unwrap();
     let application = Application::serve(&provider, &modules, application_dir.path()).await;
     provider.import(application.realm()).await;
+    create_generic_client(&provider, &application.same_site).await;
 
     let key_dirs = [provider.dir.path(), application_dir.path()];
     let fingerprints = key_dirs.map(|dir| fingerprint(&read(&dir.join("aegis.key"))));
