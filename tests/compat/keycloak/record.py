@@ -22,7 +22,7 @@ BUILT_IN_OPTIONAL_SCOPES = ["address", "microprofile-jwt", "offline_access", "or
 UNKNOWN_SCOPE = "unknown"
 NONCE = "the-nonce"
 VERIFIER = "the-code-verifier-with-at-least-43-characters"
-VOLATILE_CLAIMS = {"at_hash", "auth_time", "iat", "jti"}
+VOLATILE_CLAIMS = {"at_hash", "auth_time", "iat", "jti", "signed_in_at"}
 
 
 def encode(data):

@@ -361,7 +361,8 @@ fn constant_claim(mapper: &Mapper) -> Result<ScopeClaim, Untranslatable> {
 }
 
 fn session_note_claim(mapper: &Mapper) -> Result<ScopeClaim, Untranslatable> {
-    Ok(match mapper.setting("user.session.note").as_str() {
+    let note = mapper.setting("user.session.note");
+    let mut claim = match note.as_str() {
         "AUTH_TIME" => {
             let mut claim = mapper.claim("auth-time");
             claim.value_type = mapper.value_type(ClaimType::Integer);
@@ -370,5 +371,11 @@ fn session_note_claim(mapper: &Mapper) -> Result<ScopeClaim, Untranslatable> {
         "client_id" | "clientId" => mapper.claim("service-client-id"),
         "clientHost" | "clientAddress" => mapper.claim("service-address"),
         _ => return Err(Untranslatable),
-    })
+    };
+    // Whatever the mapper says, Keycloak's userinfo has neither a service account's notes nor a claim named
+    // `auth_time`.
+    if note != "AUTH_TIME" || claim.name == "auth_time" {
+        claim.tokens = mapper.token_targets();
+    }
+    Ok(claim)
 }
