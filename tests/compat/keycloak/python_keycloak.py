@@ -1,6 +1,6 @@
 """Uses python-keycloak, with its defaults, as the client `shop-api` of the realm `exported`.
 
-Usage: python_keycloak.py SERVER_URL
+Usage: python_keycloak.py SERVER_URL...
 """
 
 import sys
@@ -54,8 +54,7 @@ def check_logout(client, tokens):
         raise AssertionError("the refresh token works after the logout")
 
 
-def main():
-    server_url = sys.argv[1]
+def check_server(server_url):
     client = KeycloakOpenID(
         server_url=server_url,
         realm_name="exported",
@@ -71,4 +70,5 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
+    for url in sys.argv[1:]:
+        check_server(url)

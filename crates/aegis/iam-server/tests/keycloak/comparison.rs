@@ -49,24 +49,24 @@ impl Difference {
                 statements.any(|text| names.iter().any(|name| text.contains(&format!("`{name}`"))))
             }
             Self::Refusal => {
-                let prefix = format!("client `{}`: ", case.client);
-                let mut statements = report.iter().filter_map(|line| line.strip_prefix(&prefix));
+                let client_lines = report.iter().filter(|line| line.starts_with("client `"));
+                let mut statements = client_lines.filter_map(|line| statement_about(case, line));
                 statements.any(|text| REFUSAL_STATEMENTS.iter().any(|start| text.starts_with(start)))
             }
         }
     }
 }
 
-/// Returns what a line of the report says, unless the line is about another client or user.
+/// Returns what a line of the report says, unless the line is about other clients or users. A line is
+/// "KIND `NAME`, `NAME`: STATEMENT".
 fn statement_about<'a>(case: &Case, line: &'a str) -> Option<&'a str> {
     let (subject, statement) = line.split_once("`: ")?;
-    let is_relevant = match subject.split_once(" `")? {
-        ("client", client) => client == case.client,
-        ("user", user) => case
-            .user
-            .as_ref()
-            .is_some_and(|name| name.eq_ignore_ascii_case(user)),
-        (kind, _) => kind == "client scope" || kind == "realm",
+    let (kind, names) = subject.split_once(" `")?;
+    let mut names = names.split("`, `");
+    let is_relevant = match (kind, &case.user) {
+        ("client", _) => names.any(|name| name == case.client),
+        ("user", Some(user)) => names.any(|name| name.eq_ignore_ascii_case(user)),
+        _ => kind == "client scope" || kind == "realm",
     };
     is_relevant.then_some(statement)
 }
@@ -247,7 +247,7 @@ fn any_other_difference_needs_its_line_in_the_report() {
         (json!({"refused": "on a page"}), "not imported: it uses SAML"),
     ] {
         assert!(
-            is_accepted(&keycloak, &aegis, &format!("client `wiki`: {statement}")),
+            is_accepted(&keycloak, &aegis, &format!("client `other`, `wiki`: {statement}")),
             "{aegis}"
         );
         assert!(

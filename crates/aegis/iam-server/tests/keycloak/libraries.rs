@@ -13,14 +13,12 @@ use crate::interop::process::PROCESS_TIMEOUT;
 async fn python_keycloak_works_with_its_defaults() {
     let provider = Provider::start().await;
     provider.import(read(&realm_file("exported"))).await;
+    let Some(mut command) = provider.python("keycloak-python", "python_keycloak.py") else {
+        return;
+    };
     // Before release 17, Keycloak's URL ended in `/auth`.
-    for server_url in [provider.url.clone(), format!("{}/auth/", provider.url)] {
-        let Some(mut command) = provider.python("keycloak-python", "python_keycloak.py") else {
-            return;
-        };
-        command.arg(server_url);
-        run(command).await;
-    }
+    command.arg(&provider.url).arg(format!("{}/auth/", provider.url));
+    run(command).await;
 }
 
 /// The installation that runs `ResourceServer.java`.

@@ -24,6 +24,12 @@ async fn status(server: &Server, browser: &mut Browser, origin: &str, session_st
     response.str("")
 }
 
+async fn allow_silent_sign_in(server: &Server, root: &str) {
+    let change = json!({"protocol": {"silent_sign_in": true}});
+    let changed = call(server, root, "PATCH", "/v1/clients/wiki", change).await;
+    assert_eq!(changed.status, 200, "{}", changed.text);
+}
+
 #[tokio::test]
 async fn only_the_origins_of_a_client_with_silent_sign_in_learn_about_the_session() {
     let (server, root) = bootstrapped().await;
@@ -34,9 +40,7 @@ async fn only_the_origins_of_a_client_with_silent_sign_in_learn_about_the_sessio
     let session = id_claims["sid"].as_str().unwrap();
     assert_eq!(status(&server, &mut browser, ORIGIN, session).await, "refused");
 
-    client
-        .configure(&server, &root, json!({"silent_sign_in": true}))
-        .await;
+    allow_silent_sign_in(&server, &root).await;
     for (origin, session_state, expected) in [
         (ORIGIN, session, "unchanged"),
         (ORIGIN, "another-session", "changed"),
@@ -65,9 +69,7 @@ async fn a_check_does_not_keep_an_idle_session_alive() {
     let changed = call(&server, &root, "PATCH", "/v1/sign-in-settings", settings).await;
     assert_eq!(changed.status, 200, "{}", changed.text);
     let client = RelyingParty::public(&server, &root, "wiki").await;
-    client
-        .configure(&server, &root, json!({"silent_sign_in": true}))
-        .await;
+    allow_silent_sign_in(&server, &root).await;
     let mut browser = Browser::default();
     let id_claims = claims(&client.sign_in(&server, &mut browser).await.str("/id_token"));
     let session = id_claims["sid"].as_str().unwrap();
