@@ -1,7 +1,7 @@
 //! RSA keys for the tokens of OAuth clients.
 
+use aws_lc_rs::digest::{SHA256, digest};
 use aws_lc_rs::encoding::{AsDer as _, PublicKeyX509Der};
-use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::rsa::{KeyPair, PublicKeyComponents};
 use aws_lc_rs::signature::{KeyPair as _, RSA_PKCS1_SHA256};
 use base64::Engine as _;
@@ -108,14 +108,9 @@ impl RsaKey {
         };
         let message = format!("{}.{}", encode_part(&header)?, encode_part(claims)?);
         let mut signature = vec![0; self.pair.public_modulus_len()];
-        // PKCS #1 padding uses no randomness; the parameter is ignored.
+        let hash = digest(&SHA256, message.as_bytes());
         self.pair
-            .sign(
-                &RSA_PKCS1_SHA256,
-                &SystemRandom::new(),
-                message.as_bytes(),
-                &mut signature,
-            )
+            .sign_digest(&RSA_PKCS1_SHA256, &hash, &mut signature)
             .map_err(|_| TokenError::Signature)?;
         Ok(format!("{message}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
