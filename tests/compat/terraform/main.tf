@@ -47,7 +47,7 @@ resource "hearth_group" "staff" {
 
 resource "hearth_client_scope" "orders" {
   name           = "https://shop.example/orders"
-  audiences      = var.changed ? [] : ["orders-api"]
+  audiences      = var.changed ? null : ["orders-api"]
   required_roles = [hearth_group.staff.name]
   assignment     = var.changed ? "optional" : null
   claims = [

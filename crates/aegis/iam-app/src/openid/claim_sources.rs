@@ -76,7 +76,14 @@ impl ClaimSyntax {
             return Err(invalid(format!("`{name:.60}` is not a valid name of a claim")));
         }
         if keys.first().is_some_and(|key| self.reserves(key)) {
-            return Err(invalid(format!("the claim `{name}` is reserved")));
+            return Err(
+                invalid(format!("the claim `{name}` is reserved")).hint("Aegis sets it; choose another name")
+            );
+        }
+        if let Some(json) = source.strip_prefix("json:")
+            && let Err(error) = serde_json::from_str::<Value>(json)
+        {
+            return Err(invalid(format!("the claim `{name}` has invalid JSON: {error}")));
         }
         if source.len() > MAX_TEXT_BYTES || ClaimSource::parse(source).is_none() {
             let hint = "use id, username, email, name, given-name, family-name, roles, groups[:PREFIX], group-paths, group-names, \

@@ -55,7 +55,7 @@ impl Client {
         match names.find(|name| !available.iter().any(|scope| scope.name == **name)) {
             None => Ok(()),
             Some(name) => Err(invalid(format!("there is no client scope `{name:.60}` for this client"))
-                .hint("`hearth iam client-scope list` shows them; outside a realm, profile, email and groups are built in")),
+                .hint("`hearth iam client-scope list` shows them; leave out `REALM/`. Outside a realm, profile, email and groups are built in")),
         }
     }
 
@@ -111,7 +111,8 @@ impl Client {
             check_count(names.len(), MAX_ROLES, "allowed roles")?;
             protocol.allowed_roles = group_ids(snapshot, names, &protocol.allowed_roles)?;
         }
-        if protocol.restrict_roles && protocol.realm.is_none() {
+        let has_role_settings = protocol.restrict_roles || !protocol.allowed_roles.is_empty();
+        if has_role_settings && protocol.realm.is_none() {
             return Err(invalid("only the clients of a realm have roles to restrict"));
         }
 

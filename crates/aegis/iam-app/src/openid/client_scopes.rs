@@ -24,7 +24,9 @@ use crate::mutate::{Plan, WithRevision};
 use crate::policy::checks::require_administrator;
 use crate::policy::provision::clean_text;
 use crate::state::clients::Client;
-use crate::store::realm_records::{CLIENT_SCOPES, ClientScopeRecord, client_scope_key, client_scopes_prefix};
+use crate::store::realm_records::{
+    CLIENT_SCOPES, ClientScopeRecord, client_scope_key, client_scopes_prefix, realm_key,
+};
 use crate::store::records::VERSION;
 use crate::store::{ABSENT_REVISION, Commit, StoreError, StoredEntry};
 
@@ -235,6 +237,21 @@ impl Aegis {
         .await
     }
 
+    /// Refuses the name `REALM/NAME` for a scope outside realms, because requests would take it for the realm's.
+    async fn refuse_path_as_name(&self, name: &str) -> Result<(), ApiError> {
+        let Some((realm, name_in_realm)) = name.split_once('/') else {
+            return Ok(());
+        };
+        if self.store().get(&realm_key(realm)).await?.is_none() {
+            return Ok(());
+        }
+        let hint = format!("name it `{name_in_realm:.60}`, and set its realm (`--realm {realm}`)");
+        Err(invalid(format!(
+            "`{name:.60}` would be taken for a scope of the realm `{realm}`"
+        ))
+        .hint(hint))
+    }
+
     /// Creates a client scope.
     ///
     /// # Errors
@@ -248,6 +265,8 @@ impl Aegis {
         let realm = request.realm.as_deref();
         if let Some(realm) = realm {
             self.stored_realm(realm).await?;
+        } else {
+            self.refuse_path_as_name(&request.name).await?;
         }
         let mut record = ClientScopeRecord::new(realm, &request.name)?;
         // The request may name a group that was just created.

@@ -22,14 +22,14 @@ const MAX_LISTED_CLIENTS: usize = 10;
 pub(crate) fn checked_issuer(name: &str, text: &str) -> Result<String, ApiError> {
     let url = text.trim_end_matches('/');
     let allow_http = false;
-    check_uri(url, allow_http)?;
+    let is_valid_url = check_uri(url, allow_http).is_ok();
     let (server, encoded_name) = url.rsplit_once("/realms/").unwrap_or_default();
     let origin = server
         .strip_suffix("/auth")
         .filter(|rest| rest.contains("://"))
         .unwrap_or(server);
     let is_origin = origin.starts_with("http") && origin.matches('/').count() == 2 && !origin.contains('?');
-    if !is_origin || decode(encoded_name).as_deref() != Some(name) {
+    if !is_valid_url || !is_origin || decode(encoded_name).as_deref() != Some(name) {
         let name = encode(name);
         let hint = format!("use https://HOST/realms/{name} or https://HOST/auth/realms/{name}");
         return Err(invalid(format!("`{url:.200}` is not an issuer of this realm")).hint(hint));

@@ -144,6 +144,7 @@ async fn invalid_scopes_and_settings_are_refused() {
         (400, claim("sub", "username")),
         (400, claim("aud", "text:api")),
         (400, claim("x", "unknown")),
+        (400, claim("x", "json:{")),
         (404, json!({"name": "a", "required_roles": ["nobody"]})),
         (404, json!({"name": "a", "realm": "nowhere"})),
     ] {
@@ -155,11 +156,14 @@ async fn invalid_scopes_and_settings_are_refused() {
         .await;
 
     RelyingParty::confidential(&server, &root, "wiki").await;
+    api.expect(200, "PUT /v1/groups/staff", json!({"members": []}))
+        .await;
     for body in [
         json!({"protocol": {"optional_scopes": ["missing"]}}),
         json!({"settings": {"default_scopes": ["offline_access"]}}),
         json!({"protocol": {"realm": "other"}}),
         json!({"protocol": {"restrict_roles": true}}),
+        json!({"protocol": {"allowed_roles": ["staff"]}}),
         json!({"protocol": {"access_token_lifetime_s": 86_401}}),
     ] {
         api.expect(400, "PATCH /v1/clients/wiki", body).await;

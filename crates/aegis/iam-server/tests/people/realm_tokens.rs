@@ -457,3 +457,14 @@ async fn an_audience_opens_no_protected_application_outside_the_realm() {
     let response = crate::forward_auth::send(&server, "GET /forward-auth/payroll-api", "/", &headers).await;
     assert_eq!(response.status, 401, "{}", response.text);
 }
+
+#[tokio::test]
+async fn a_scope_of_the_cluster_cannot_be_named_like_a_realms() {
+    let (server, root) = bootstrapped().await;
+    let api = Api::new(&server, &root);
+    import_file(api, &realm_file("shop", "ana", "billing")).await;
+    for (name, status) in [("shop/payroll", 400), ("shop/new", 400), ("lab/payroll", 201)] {
+        api.expect(status, "POST /v1/client-scopes", json!({"name": name}))
+            .await;
+    }
+}
