@@ -67,7 +67,8 @@ fn check_realm_import_and_export(platform: &Platform) -> Result<()> {
             "Admin=Dev/Test",
         ),
         ("iam client secret My_App", "My_App"),
-        ("iam client update My_App --default-scope profile", "keycloak"),
+        ("iam client update My_App --default-scope profile", "-> profile"),
+        ("iam client show My_App", "keycloak"),
         ("iam client-scope show x/roles", "realm_access.roles"),
         (
             "iam realm update x --issuer https://sso.example.org/realms/x",

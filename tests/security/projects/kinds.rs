@@ -160,7 +160,7 @@ const EXEMPT: &[&str] = &[
     "create_key powerdns_create_tsigkey create_api_key add_own_ssh_key",
     // These require a role above the project level.
     "publish_image unpublish_image set_quota set_network_quota undelete_project bootstrap create_client create_client_secret",
-    "create_organisation create_folder create_project create_role create_user create_password_link add_user_ssh_key",
+    "create_organisation create_folder create_project create_role create_user create_password_link add_user_ssh_key create_client_scope",
 ];
 
 #[test]
