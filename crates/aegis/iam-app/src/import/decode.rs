@@ -8,6 +8,7 @@ use crate::errors::invalid;
 const SAVE_AS_HINT: &str = "save it as \"CSV UTF-8\"";
 /// The first bytes of ZIP (which includes XLSX), XLS, gzip and PDF files.
 const BINARY_SIGNATURES: [&[u8]; 4] = [b"PK\x03\x04", b"\xd0\xcf\x11\xe0", b"\x1f\x8b", b"%PDF"];
+const ZEROED_BLOCK: &str = "\0\0\0\0\0\0\0\0";
 
 fn find_encoding(label: &str) -> Result<&'static Encoding, ApiError> {
     Encoding::for_label(label.as_bytes()).ok_or_else(|| {
@@ -65,6 +66,12 @@ pub(super) fn decode(
         }
     };
 
+    // UTF-32 has at most six zero bytes in a row, and UTF-16 fewer.
+    if let Some((before, _)) = text.split_once(ZEROED_BLOCK) {
+        let line = before.matches('\n').count() + 1;
+        let message = format!("the file is damaged: line {line} has a block of zero bytes");
+        return Err(invalid(message).hint("export or copy it again"));
+    }
     if text.contains('\0') {
         return Err(unrecognised_encoding());
     }

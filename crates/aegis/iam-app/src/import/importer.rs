@@ -58,11 +58,8 @@ impl<'a> UserImporter<'a> {
         }
         self.aegis.catch_up().await?;
 
-        // A Keycloak export is a JSON object, or an array of them. Each format has an option of its own,
-        // which is an error for the other format.
-        let is_json = text
-            .trim_start_matches(|c: char| c == '[' || c.is_whitespace())
-            .starts_with('{');
+        // Each format has an option of its own, which is an error for the other format.
+        let is_json = is_meant_as_json(&text);
         if is_json && options.ignore_columns.is_none() {
             RealmImporter::new(self.aegis)
                 .import(context, text, options, &mut report)
@@ -144,4 +141,12 @@ impl<'a> UserImporter<'a> {
         }
         Ok(())
     }
+}
+
+/// Returns whether the text is a JSON object or an array of them, as a Keycloak export is. A leading comment or
+/// Markdown fence counts too, so that the error is about JSON and not about CSV.
+fn is_meant_as_json(text: &str) -> bool {
+    let start = text.trim_start_matches(|c: char| c == '[' || c.is_whitespace());
+    let has_preamble = ["//", "/*", "```"].iter().any(|mark| start.starts_with(mark));
+    start.starts_with(['{', ']']) || (has_preamble && start.contains('{'))
 }

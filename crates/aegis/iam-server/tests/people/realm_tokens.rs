@@ -468,3 +468,21 @@ async fn a_scope_of_the_cluster_cannot_be_named_like_a_realms() {
             .await;
     }
 }
+
+#[tokio::test]
+async fn the_error_for_a_broken_realm_file_names_its_cause() {
+    let (server, root) = bootstrapped().await;
+    let zeroed = format!("{{\n\"realm\": {}}}", "\0".repeat(512));
+    for (file, expected) in [
+        ("// staging\n{\"realm\": \"x\"}", "line 1 column 1"),
+        ("```json\n{\"realm\": \"x\"}\n```", "line 1 column 1"),
+        (&zeroed, "line 2 has a block of zero bytes"),
+        ("[]", "no valid field `realm`"),
+        (r#"{"realm": ".."}"#, "no valid field `realm`"),
+        (r#"{"realm": "a\nb"}"#, "no valid field `realm`"),
+    ] {
+        let response = import(Api::new(&server, &root), "", file).await;
+        assert_eq!(response.status, 400, "{file}");
+        assert!(response.text.contains(expected), "{}", response.text);
+    }
+}

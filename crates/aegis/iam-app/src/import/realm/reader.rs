@@ -45,6 +45,11 @@ fn parse_leniently(text: &str, warnings: &mut Vec<String>) -> Result<Vec<Realm>,
     Err(not_an_export(&error.to_string()))
 }
 
+/// A realm's name is a segment of its issuer's path.
+fn is_valid_name(name: &str) -> bool {
+    (1..=255).contains(&name.len()) && !matches!(name, "." | "..") && !name.contains(char::is_control)
+}
+
 /// Reads one realm from a list of realms, or from the concatenated files of an export.
 pub(super) fn read(
     text: &str,
@@ -53,7 +58,7 @@ pub(super) fn read(
 ) -> Result<Realm, ApiError> {
     let mut files = parse_leniently(text, warnings)?;
     let names: BTreeSet<_> = files.iter().map(|file| file.realm.clone()).collect();
-    if names.iter().any(|name| !(1..=255).contains(&name.len())) {
+    if names.is_empty() || !names.iter().all(|name| is_valid_name(name)) {
         return Err(not_an_export("it has no valid field `realm`"));
     }
 

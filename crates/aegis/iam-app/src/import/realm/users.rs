@@ -578,14 +578,16 @@ impl<'a> DryRun<'a> {
             if has_email && (stored.profile.email.is_none() || lost_verification) {
                 notes.push("the email address is invalid, or another user's and not verified".to_owned());
             }
-            if let Some(email) = &stored.profile.sign_in_email
-                && find_by_login_name(&self.snapshot, email).is_none_or(|(found, _)| found != id)
-            {
-                notes.push("cannot sign in with the email address, because another user has it".to_owned());
-            }
             if account.previous_import.is_some() && !name.matches(&stored.name) {
                 notes.push(format!("keeps the name `{}`", stored.name));
             }
+        }
+        // Also without a write, because the report of an interrupted import is lost.
+        let profile = self.snapshot.profile(id);
+        if let Some(email) = profile.and_then(|profile| profile.sign_in_email.as_ref())
+            && find_by_login_name(&self.snapshot, email).is_none_or(|(found, _)| found != id)
+        {
+            notes.push("cannot sign in with the email address, because another user has it".to_owned());
         }
         for note in notes {
             self.skipped.add("user", &user.username, note);
