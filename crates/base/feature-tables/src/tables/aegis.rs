@@ -86,7 +86,8 @@ pub(super) const TABLE: &[Feature] = &[
         level: FeatureLevel::PREVIOUS,
         summary: "forward auth for scripts, bearer tokens, CORS preflights and long links",
         note: "A request without a session gets 401 instead of a redirect, unless it is a browser's navigation. Preflights \
-            from a client's `--allowed-origin` reach its application. For tokens and preflights behind nginx, copy the \
+            from a client's `--allowed-origin` reach its application. A client's token opens an application that it has as an audience. \
+            For tokens and preflights behind nginx, copy the \
             location `/.hearth/check` from [the guide](forward-auth.md#nginx) again.",
         stored: &["iam-app::LongLinkRecord"],
     },
