@@ -3,7 +3,7 @@
 
 readonly TOOLS=${XDG_CACHE_HOME:-$HOME/.cache}/hearth/tools
 readonly VERSIONS=(go=1.26.3 actionlint=1.7.12 cargo-nextest=0.9.132 cargo-deny=0.19.0 ruff=0.16.9 deadnix=1.3.1 weed=4.18 oauth2-proxy=7.15.1 npm=20 tofu=1.11.5 traefik=3.7.1)
-readonly FULL_VERSIONS=(kube-apiserver=1.34.3 gitea=1.25.5)
+readonly FULL_VERSIONS=(kube-apiserver=1.34.3 gitea=1.25.5 mdbook=0.5.2)
 readonly KEYCLOAK_VERSION=26.7.3 JAVA_VERSION=21
 
 # install_tool NAME VERSION PREFIX : conda-forge's build where micromamba is at hand, else from the tool's own registry.
@@ -20,7 +20,7 @@ install_tool() {
     return 0
   fi
   case "$1" in
-  cargo-* | deadnix)
+  cargo-* | deadnix | mdbook)
     echo "building $1 from source; this takes minutes, once" >&2
     CARGO_PROFILE_DEV_DEBUG=0 cargo install --locked --debug --root "$3" "$1@$2" >&2
     ;;
