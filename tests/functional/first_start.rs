@@ -1,4 +1,5 @@
-//! Runs the first `hearth up`, and then the README's "First VM in five commands" verbatim.
+//! Runs the tutorial "Your first VM" verbatim, from the first `hearth up`. The README's commands are among
+//! the tutorial's.
 //!
 //! Covers: hearth, hearthd, hearth-node, hearth-macros, hearth-allocator, hearth-service, plasmavmc-client,
 //! plasmavmc-server
@@ -7,20 +8,46 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
-use hearth_tests::{Cmd, Platform, Requirement, leaks, root, store};
+use hearth_tests::{Platform, Requirement, leaks, root, store};
+
+use super::manual::ManualPage;
 
 #[test]
-fn one_command_boots_a_first_vm_and_the_readme_commands_work() -> Result<()> {
+fn one_command_boots_a_first_vm_and_the_tutorial_works() -> Result<()> {
+    let tutorial = ManualPage::open("docs/tutorials/first-vm.md")?;
+    check_readme_is_covered(&tutorial)?;
     let dig = Requirement::Program("dig", "bind9-dnsutils");
     Platform::scenario(&[store::NEEDS_ETCDCTL, dig], |platform| {
-        check_first_start(platform).context("the first `hearth up`")?;
-        check_readme(platform).context("the five commands of the README")
+        check_first_start(&tutorial, platform).context("the first `hearth up`")?;
+        create_and_enter_vm(&tutorial, platform)?;
+        back_up_and_restore_vm(&tutorial, platform)?;
+
+        tutorial.run("8. Delete the VMs", platform, &[])?;
+        leaks::wait_until_name_is_gone("web")?;
+        tutorial.run("9. Stop Hearth", platform, &[])?;
+        tutorial.finish()
     })
 }
 
+/// Checks that the tutorial has each `./hearth` and `dig` command of the README, so that this test runs it.
+fn check_readme_is_covered(tutorial: &ManualPage) -> Result<()> {
+    let readme = fs::read_to_string(root().join("README.md"))?;
+    let commands: Vec<&str> = readme
+        .lines()
+        .filter(|line| line.starts_with("./hearth ") || line.starts_with("dig "))
+        .filter_map(|line| line.trim_start_matches("./").split('#').next())
+        .map(str::trim)
+        .collect();
+    ensure!(!commands.is_empty(), "the README has no commands");
+    for command in commands {
+        ensure!(tutorial.has_command(command), "the tutorial lacks `{command}`");
+    }
+    Ok(())
+}
+
 /// The first start must boot a guest to its login prompt and print a summary of addresses and paths.
-fn check_first_start(platform: &Platform) -> Result<()> {
-    let output = platform.up_command("--nodes 1").ok()?;
+fn check_first_start(tutorial: &ManualPage, platform: &Platform) -> Result<()> {
+    let output = tutorial.run("1. Start Hearth", platform, &[])?;
     output.expect_text(&["hearth-tiny: kernel is up", "hello login:"])?;
     let address = platform.address("hello")?.to_string();
     let data = platform.data().display().to_string();
@@ -50,31 +77,25 @@ fn check_first_start(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
-/// The README's commands list the images, and then create, resolve, log in to and delete the VM `web`.
-fn check_readme(platform: &Platform) -> Result<()> {
-    let text = fs::read_to_string(root().join("README.md"))?;
-    let (_, part) = text
-        .split_once("First VM in five commands")
-        .context("no such chapter")?;
-    let block = part.split("```").nth(1).context("no block of commands")?;
-    let lines: Vec<&str> = block.lines().filter(|line| !line.trim().is_empty()).collect();
-    ensure!(lines.len() == 5, "not five commands: {lines:?}");
-    for line in lines {
-        let command = line.split('#').next().unwrap_or_default().trim();
-        let output = match command.strip_prefix("./hearth ") {
-            Some(args) if args.contains("console") => {
-                Console::open(platform.hearth(args))?.log_in("web")?;
-                continue;
-            }
-            Some(args) => platform.hearth(args).ok()?,
-            None => Cmd::new("sh").arg("-c").arg(command).ok()?,
-        };
-        if command.contains("image list") {
-            output.expect_text(&["tiny"])?;
-        } else if command.starts_with("dig") {
-            let address = platform.address("web")?.to_string();
-            ensure!(output.stdout.trim() == address, "expected {address}: {output}");
-        }
-    }
-    leaks::wait_until_name_is_gone("web")
+fn create_and_enter_vm(tutorial: &ManualPage, platform: &Platform) -> Result<()> {
+    let created = tutorial.run("2. Create a VM", platform, &[])?;
+    created.expect_text(&["tiny", "web.default.hearth.internal", "connected"])?;
+
+    let address = platform.address("web")?.to_string();
+    let lookup = tutorial.run("3. Find it by name", platform, &[])?;
+    ensure!(lookup.stdout.trim() == address, "expected {address}: {lookup}");
+
+    Console::open(tutorial.command("4. Log in", platform, &[])?)?.log_in("web")?;
+    let changed = tutorial.run("5. Change it while it runs", platform, &[])?;
+    changed.expect_text(&["512 MiB -> 1 GiB", "hello"]).map(drop)
+}
+
+fn back_up_and_restore_vm(tutorial: &ManualPage, platform: &Platform) -> Result<()> {
+    let directory = platform.sandbox().path().join("backups").display().to_string();
+    tutorial.run("6. Back it up", platform, &[("BACKUP_DIR", &directory)])?;
+
+    let backups = platform.json("backup list")?;
+    let id = backups[0]["id"].as_str().context("there is no backup")?;
+    let restored = tutorial.run("7. Restore a copy", platform, &[("BACKUP_ID", id)])?;
+    restored.expect_text(&["VM `copy` is stopped"]).map(drop)
 }

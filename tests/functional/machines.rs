@@ -1,4 +1,4 @@
-//! Joins three machines into one cluster with the README's commands, and checks that the cluster survives the
+//! Joins three machines into one cluster with `hearth join`, and checks that the cluster survives the
 //! loss of a machine. A fourth machine, `worker`, only runs VMs and has no vote.
 //!
 //! A join token has the form `NODE.SECRET.HASH`, where the hash identifies the cluster.

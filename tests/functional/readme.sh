@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# The README's commands, and those that need further host programs, on an installed node that is up and signed in.
+# The first tutorial's commands, which include the README's, and those that need further host programs,
+# on an installed node that is up and signed in.
 # Usage: readme.sh HTTPS_URL_OF_A_VMDK
 set -euxo pipefail
 vmdk=$1
@@ -38,7 +39,7 @@ hearth backup create app --wait
 hearth vm exec app -- sh -c 'echo stopped >/data/note; sync'
 hearth vm stop app --wait
 backup=$(hearth -o json backup create app --wait | sed -n 's/^  "id": "\(.*\)".*/\1/p')
-hearth vm restore "$backup" --name app2 --start --wait
+hearth backup restore "$backup" --name app2 --start --wait
 eventually has_note app2 stopped
 hearth vm delete app2 --wait
 hearth vm delete app --wait

@@ -161,13 +161,31 @@ impl Platform {
     /// Returns a `hearth` command that uses a separate credentials file for `user`, to act as another user.
     #[must_use]
     pub fn hearth_as(&self, user: &str, args: &str) -> Cmd {
-        Cmd::new(&self.hearth)
+        self.with_environment(Cmd::new(&self.hearth), user)
+            .words(args)
+            .timeout_s(120)
+    }
+
+    /// Returns a command that runs a shell script in the sandbox's directory. In the script, `hearth` behaves
+    /// like [`Platform::hearth`].
+    #[must_use]
+    pub fn shell(&self, script: &str) -> Cmd {
+        let inherited = std::env::var("PATH").unwrap_or_default();
+        let programs_dir = self.hearth.with_file_name("");
+        self.with_environment(Cmd::new("bash"), "root")
+            .env("PATH", format!("{}:{inherited}", programs_dir.display()))
+            .dir(self.sandbox.path())
+            .words("-euo pipefail -c")
+            .arg(script)
+            .timeout_s(600)
+    }
+
+    fn with_environment(&self, command: Cmd, user: &str) -> Cmd {
+        command
             .env("HEARTH_CONFIG", self.sandbox.path().join(format!("{user}.toml")))
             .env("HEARTH_DATA_DIR", &self.data)
             .env("HEARTH_TINY_IMAGE", &self.image)
             .env("HOME", self.sandbox.path())
-            .words(args)
-            .timeout_s(120)
     }
 
     /// Runs `hearth -o json` with the given arguments, and parses the output.

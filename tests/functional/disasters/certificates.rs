@@ -14,8 +14,8 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{Cmd, wait};
 
-use super::runbook::Runbook;
 use super::{join, scenario};
+use crate::functional::manual::ManualPage;
 
 /// Runs `command` and its child processes under libfaketime. The clock offset is reread from `file`, so a
 /// test can change it while they run.
@@ -30,9 +30,9 @@ fn with_clock(command: Cmd, file: &Path) -> Cmd {
 }
 
 /// Starts the machines in parallel, because each control-plane node waits for a quorum.
-fn start_together(runbook: &Runbook, machines: &[&Machine], clock: &Path) -> Result<()> {
+fn start_together(runbook: &ManualPage, machines: &[&Machine], clock: &Path) -> Result<()> {
     let mut commands = Vec::new();
-    for machine in machines {
+    for &machine in machines {
         let command = runbook.command("Start the machines", machine, &[])?;
         commands.push(with_clock(command, clock));
     }
@@ -85,7 +85,7 @@ fn majority_starts_after_40_days_and_2_years_and_recovers_from_wrong_clock() -> 
         super::wait_for_replicas(first, 3)?;
         let password = first.password()?;
         let clock = machines.path().join("clock");
-        let runbook = Runbook::open("certificates-and-clock")?;
+        let runbook = ManualPage::open("docs/runbooks/certificates-and-clock.md")?;
 
         // Two of the three control-plane nodes and the worker start with expired certificates.
         for (offset, name) in [("+40d", "after-40-days"), ("+2y", "after-2-years")] {

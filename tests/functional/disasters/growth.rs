@@ -8,9 +8,9 @@ use anyhow::{Context, Result};
 use hearth_tests::machines::Machine;
 
 use super::inventory::{check_database, fill_database};
-use super::runbook::Runbook;
 use super::{destroy, join, run_script_step, scenario, sign_in, wait_for_replicas};
 use crate::functional::machines::create_join_token;
+use crate::functional::manual::ManualPage;
 
 fn run_step(machine: &Machine, step: &str) -> Result<()> {
     run_script_step("growth.sh", machine, step)
@@ -28,7 +28,7 @@ fn the_first_cluster_grows_and_outlives_its_machines() -> Result<()> {
 
         run_step(first, "check_refusals")?;
         let address = [("ADDRESS", first.address.as_str())];
-        Runbook::open("address-change")?.run("Change the address", first, &address)?;
+        ManualPage::open("docs/runbooks/address-change.md")?.run("Change the address", first, &address)?;
         run_step(first, "check_merged")?;
         check_database(first, &api_key)?;
 
@@ -45,7 +45,7 @@ fn the_first_cluster_grows_and_outlives_its_machines() -> Result<()> {
         destroy(first, machines)?;
         run_step(survivor, "check_advice_for_lost_machine")?;
         // One VM has neither a replica nor a backup.
-        Runbook::open("lost-machine")?
+        ManualPage::open("docs/runbooks/lost-machine.md")?
             .command("Remove it", survivor, &[("NODE", "node01")])?
             .expect_failure()?
             .expect_text(&["recovered default/web", "not recovered default/scratch", "TSIG"])?;
@@ -55,7 +55,7 @@ fn the_first_cluster_grows_and_outlives_its_machines() -> Result<()> {
         survivor.hearth_ok("project create last")?;
         destroy(third, machines)?;
         run_step(survivor, "check_advice_for_lost_quorum")?;
-        let runbook = Runbook::open("lost-quorum")?;
+        let runbook = ManualPage::open("docs/runbooks/lost-quorum.md")?;
         runbook.run("Repair the cluster", survivor, &[])?;
         runbook.finish()?;
         sign_in(survivor, &password)?;

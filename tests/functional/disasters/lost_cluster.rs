@@ -14,8 +14,8 @@ use hearth_tests::{Platform, backup_target, wait};
 use test_env::S3Server;
 
 use super::inventory::Inventory;
-use super::runbook::Runbook;
 use super::{destroy, join, scenario, sign_in, wait_for_replicas};
+use crate::functional::manual::ManualPage;
 
 /// The MAC address of a bare-metal machine that exists only as a record.
 const METAL_MACHINE: &str = "52-54-00-00-00-07";
@@ -68,7 +68,7 @@ fn cluster_is_restored_on_another_machine() -> Result<()> {
     scenario(2, |machines| {
         let old = machines.get(1)?;
         let new = machines.get(2)?;
-        let runbook = Runbook::open("lost-cluster")?;
+        let runbook = ManualPage::open("docs/runbooks/lost-cluster.md")?;
         let offsite = OffsiteRepository::new(machines)?;
 
         old.hearth(&format!("up --no-first-vm --address {}", old.address))
@@ -194,11 +194,11 @@ fn three_machines_are_restored_at_new_addresses() -> Result<()> {
     scenario(6, |machines| {
         let old = machines.get(1)?;
         let new = machines.get(4)?;
-        let runbook = Runbook::open("lost-cluster")?;
+        let runbook = ManualPage::open("docs/runbooks/lost-cluster.md")?;
         let offsite = OffsiteRepository::new(machines)?;
         // Start as a single machine without an address, then grow into a cluster.
         old.hearth("up --no-first-vm --nodes 1").ok()?;
-        let address_runbook = Runbook::open("address-change")?;
+        let address_runbook = ManualPage::open("docs/runbooks/address-change.md")?;
         address_runbook.run("Change the address", old, &[("ADDRESS", &old.address)])?;
         address_runbook.finish()?;
         join(machines.get(2)?, old, "")?;

@@ -13,8 +13,8 @@ use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::wait;
 
 use super::inventory::{check_database, database_key_request, fill_database};
-use super::runbook::Runbook;
 use super::{destroy, join, scenario, sign_in, wait_for_replicas};
+use crate::functional::manual::ManualPage;
 
 #[test]
 fn cluster_recovers_from_address_changes_and_machine_losses() -> Result<()> {
@@ -95,7 +95,11 @@ fn change_address(machine: &Machine, address: &str, admin_machine: &Machine) -> 
             machine.address
         ))
         .ok()?;
-    Runbook::open("address-change")?.run("Change the address", machine, &[("ADDRESS", address)])?;
+    ManualPage::open("docs/runbooks/address-change.md")?.run(
+        "Change the address",
+        machine,
+        &[("ADDRESS", address)],
+    )?;
     wait::until_ok("the cluster knows the address", 120, || {
         admin_machine
             .hearth_ok("node machines")?
@@ -130,7 +134,7 @@ fn check_advertises_own_address(node: &Machine) -> Result<()> {
 }
 
 fn replace_lost_machine(replacement: &Machine, survivor: &Machine) -> Result<()> {
-    let runbook = Runbook::open("lost-machine")?;
+    let runbook = ManualPage::open("docs/runbooks/lost-machine.md")?;
     runbook.run("Remove it", survivor, &[("NODE", "node01")])?;
     let token = runbook.run("Create a token", survivor, &[])?.stdout;
     ensure!(
@@ -151,7 +155,7 @@ fn lose_all_replicas(machine: &Machine, machines: &Machines, api_key: &str) -> R
     machine.cut_power(machines)?;
     fs::remove_dir_all(machine.data().join("flaredb-1"))?;
     machine.hearth("up").run()?.expect_text(&["hearth db recover"])?;
-    let runbook = Runbook::open("lost-database-replicas")?;
+    let runbook = ManualPage::open("docs/runbooks/lost-database-replicas.md")?;
     runbook
         .run("See what would be lost", machine, &[])?
         .expect_text(&["shop", "nothing was changed"])?;

@@ -10,7 +10,6 @@ mod lost_machines;
 mod nixos;
 mod reissue;
 mod replacement;
-mod runbook;
 
 use std::fs;
 

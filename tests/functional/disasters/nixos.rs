@@ -10,9 +10,9 @@ use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::wait;
 
 use super::inventory::{check_database, fill_database};
-use super::runbook::Runbook;
 use super::{destroy, scenario, sign_in, wait_for_replicas};
 use crate::functional::machines::create_join_token;
+use crate::functional::manual::ManualPage;
 use crate::functional::nixos::machine::{NixosMachine, inventory};
 use crate::functional::nixos::skip_without_nix;
 
@@ -94,7 +94,7 @@ fn check_disabled_role_is_not_missed(machine: &Machine) -> Result<()> {
 
 /// Installs the first machine again from the same inventory.
 fn replace_first_machine(first: &Machine, survivor: &Machine, cluster: &str) -> Result<()> {
-    let runbook = Runbook::open("lost-machine")?;
+    let runbook = ManualPage::open("docs/runbooks/lost-machine.md")?;
     runbook.run("Remove it", survivor, &[("NODE", "node01")])?;
 
     let node01 = NixosMachine::install(first, cluster, "node01", "")?;
@@ -128,7 +128,7 @@ fn change_address(machine: &Machine, moved: &str, admin_machine: &Machine) -> Re
             "ip address del {old_address}/24 dev eth0; ip address add {NEW_ADDRESS}/24 dev eth0"
         ))
         .ok()?;
-    let runbook = Runbook::open("address-change")?;
+    let runbook = ManualPage::open("docs/runbooks/address-change.md")?;
     let change = || runbook.command("Change the address", machine, &[("ADDRESS", NEW_ADDRESS)]);
     change()?.expect_failure()?.expect_text(&["in the inventory"])?;
 
@@ -144,7 +144,7 @@ fn change_address(machine: &Machine, moved: &str, admin_machine: &Machine) -> Re
 }
 
 fn recover_quorum(survivor: &Machine, password: &str) -> Result<()> {
-    let runbook = Runbook::open("lost-quorum")?;
+    let runbook = ManualPage::open("docs/runbooks/lost-quorum.md")?;
     runbook.run("Repair the cluster", survivor, &[])?;
     sign_in(survivor, password)?;
     // The spec still lists the lost machines.
@@ -163,7 +163,7 @@ fn restore_cluster(first: &Machine, machines: &Machines, cluster: &str) -> Resul
         ("PASSPHRASE_FILE", &passphrase_file),
         ("ADDRESS", &first.address),
     ];
-    let runbook = Runbook::open("lost-cluster")?;
+    let runbook = ManualPage::open("docs/runbooks/lost-cluster.md")?;
     runbook.run("Before the disaster", first, &variables)?;
     destroy(first, machines)?;
 

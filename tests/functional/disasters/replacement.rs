@@ -7,11 +7,11 @@
 use anyhow::{Context, Result};
 use hearth_tests::machines::{Machine, Machines};
 
-use super::runbook::Runbook;
 use super::{
     destroy, join, reissue, run_script_step, scenario, sign_in, wait_for_replicas, with_light_image,
 };
 use crate::functional::machines::create_join_token;
+use crate::functional::manual::ManualPage;
 
 #[test]
 fn the_vms_of_a_lost_compute_node_are_recovered() -> Result<()> {
@@ -54,7 +54,7 @@ fn run_step(machine: &Machine, step: &str) -> Result<()> {
 
 /// Destroys `lost`, joins the third machine under its name, and recovers its VMs.
 fn replace(machines: &Machines, lost: &Machine, survivor: &Machine, roles: &str) -> Result<()> {
-    let runbook = Runbook::open("lost-machine")?;
+    let runbook = ManualPage::open("docs/runbooks/lost-machine.md")?;
     let replacement = machines.get(3)?;
 
     // All VMs but one run on `lost`. Some have a backup, some a replica on `survivor`, and some neither.

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The README's "A cloud image with SSH", on an installed node that is up and signed in.
+# The first tutorial's "Boot a cloud image", on an installed node that is up and signed in.
 # Usage: cloud-image.sh IMAGE_FILE
 set -euxo pipefail
 cd "$(mktemp -d)"

@@ -1,21 +1,40 @@
-//! Runs the commands of a page in `docs/runbooks` verbatim.
+//! Runs the commands of a runbook or tutorial verbatim.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::Machine;
-use hearth_tests::{Cmd, Output};
+use hearth_tests::{Cmd, Output, Platform};
 
-pub(super) struct Runbook {
+/// A place where a reader of the manual types commands.
+pub(super) trait Terminal {
+    /// Returns a command that runs `script` in bash, with `hearth` on its `PATH`.
+    fn shell(&self, script: &str) -> Cmd;
+}
+
+impl Terminal for Machine {
+    fn shell(&self, script: &str) -> Cmd {
+        Machine::shell(self, script)
+    }
+}
+
+impl Terminal for Platform {
+    fn shell(&self, script: &str) -> Cmd {
+        Platform::shell(self, script)
+    }
+}
+
+pub(super) struct ManualPage {
     /// The concatenated `sh` blocks of each section, by heading.
     sections: BTreeMap<String, String>,
     executed_headings: RefCell<BTreeSet<String>>,
 }
 
-impl Runbook {
-    pub(super) fn open(name: &str) -> Result<Self> {
-        let text = std::fs::read_to_string(hearth_tests::root().join(format!("docs/runbooks/{name}.md")))?;
+impl ManualPage {
+    /// Reads the page at `path`, which is relative to the repository.
+    pub(super) fn open(path: &str) -> Result<Self> {
+        let text = std::fs::read_to_string(hearth_tests::root().join(path))?;
         let mut sections = BTreeMap::new();
         for section in text.split("\n## ") {
             let script = concatenate_sh_blocks(section);
@@ -35,25 +54,36 @@ impl Runbook {
     pub(super) fn command(
         &self,
         heading: &str,
-        machine: &Machine,
+        terminal: &impl Terminal,
         variables: &[(&str, &str)],
     ) -> Result<Cmd> {
         let script = self
             .sections
             .get(heading)
-            .with_context(|| format!("the runbook has no commands under `{heading}`"))?;
+            .with_context(|| format!("the page has no commands under `{heading}`"))?;
         self.executed_headings.borrow_mut().insert(heading.to_owned());
-        let mut command = machine.shell(script);
+        let mut command = terminal.shell(script);
         for (name, value) in variables {
             command = command.env(name, value);
         }
         Ok(command)
     }
 
-    pub(super) fn run(&self, heading: &str, machine: &Machine, variables: &[(&str, &str)]) -> Result<Output> {
-        self.command(heading, machine, variables)?
+    pub(super) fn run(
+        &self,
+        heading: &str,
+        terminal: &impl Terminal,
+        variables: &[(&str, &str)],
+    ) -> Result<Output> {
+        self.command(heading, terminal, variables)?
             .ok()
             .with_context(|| heading.to_owned())
+    }
+
+    /// Returns whether one of the page's commands starts with `start`.
+    pub(super) fn has_command(&self, start: &str) -> bool {
+        let mut commands = self.sections.values().flat_map(|script| script.lines());
+        commands.any(|command| command.starts_with(start))
     }
 
     /// Fails if the page has commands that were not run.
