@@ -15,6 +15,8 @@ from typing import Any
 Chapter = dict[str, Any]
 
 DOCS = "docs/"
+# mdBook makes the sidebar from this file, and no page.
+SUMMARY = "docs/SUMMARY.md"
 # The directory of the book that holds the added chapters.
 ADDED = "repository/"
 RELATIVE_LINK = re.compile(r"\[(?P<text>[^\]]*)\]\((?P<path>[\w./-]+)(?P<anchor>#[^)]*)?\)")
@@ -40,11 +42,11 @@ def rewrite_links(markdown: str, file: str, outside_pages: list[str]) -> str:
         if not Path(target).exists():
             # This is an example in a code block, or a mistake that scripts/check-docs reports.
             return link[0]
-        if not target.startswith(DOCS):
-            if not target.endswith(".md"):
-                return link["text"]
-            if target not in outside_pages:
-                outside_pages.append(target)
+        is_outside = not target.startswith(DOCS)
+        if target == SUMMARY or (is_outside and not target.endswith(".md")):
+            return link["text"]
+        if is_outside and target not in outside_pages:
+            outside_pages.append(target)
         path = posixpath.relpath(book_path(target), posixpath.dirname(book_path(file)) or ".")
         return f"[{link['text']}]({path}{link['anchor'] or ''})"
 
