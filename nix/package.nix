@@ -21,11 +21,7 @@ rustPlatform.buildRustPackage {
       ../bin
       ../console/dist
       ../crates
-      ../docs/README.md
-      ../docs/cli.md
-      ../docs/dependencies.md
-      ../docs/guides
-      ../docs/runbooks
+      ../docs
       ../images
       ../openapi
       ../packaging

@@ -17,13 +17,7 @@ mod version;
 const ROOT: &str = "../..";
 const DIST: &str = "console/dist";
 /// The files to embed. Keep this in sync with `nix/package.nix`.
-const SOURCES: [&str; 5] = [
-    DIST,
-    "docs/README.md",
-    "docs/cli.md",
-    "docs/guides",
-    "docs/runbooks",
-];
+const SOURCES: [&str; 2] = [DIST, "docs"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     version::emit();

@@ -115,6 +115,7 @@ test('each link to the documentation leads to a page and a heading', () => {
   for (const link of docsPages) {
     const [page, anchor] = link.split('#');
     const text = readFileSync(new URL(`../../docs/${page}.md`, import.meta.url), 'utf8');
-    assert(!anchor || new RegExp(`^#+ ${anchor.replaceAll('-', '[ -]')}$`, 'im').test(text), link);
+    const headings = text.toLowerCase().replace(/[^\w\n #-]/g, '');
+    assert(!anchor || new RegExp(`^#+ ${anchor.replaceAll('-', '[ -]')}$`, 'm').test(headings), link);
   }
 });

@@ -85,6 +85,6 @@ export const keysIn = (ids) =>
 
 /** The pages of the documentation that routes and links name. */
 export const docsPages = collect((node) => {
-  if (ts.isPropertyAssignment(node) && node.name.text === 'guide') return `guides/${node.initializer.text}`;
+  if (ts.isPropertyAssignment(node) && node.name.text === 'guide') return node.initializer.text;
   return ts.isJsxAttribute(node) && node.parent.parent.tagName.text === 'DocsLink' && node.initializer.text;
 });

@@ -13,7 +13,7 @@ export type NavSection = 'Home' | (typeof VIEWS)[View][number];
 /** A page. `$project` in its path is the current project; other `$name` segments are read with `useParam`. */
 export interface PageRoute {
   path: string;
-  /** What Help opens: the name of a file in docs/guides, with an optional `#heading`. */
+  /** What Help opens: a page of the manual with an optional heading, such as `guides/projects#quotas`. */
   guide: string;
   /** Loaded when the page is first opened. */
   load: () => Promise<ComponentType>;

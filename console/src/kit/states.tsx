@@ -15,7 +15,7 @@ export const DocsLink = ({ page, children }: { page: string; children: ReactNode
 );
 
 const withLinks = (text: string) =>
-  text.split(/\bdocs\/((?:guides|runbooks)\/[\w-]+\.md(?:#[\w-]+)?)/).map((part, index) =>
+  text.split(/\bdocs\/((?:[\w-]+\/)?[\w-]+\.md(?:#[\w-]+)?)/).map((part, index) =>
     index % 2 ? (
       <DocsLink key={index} page={part.replace('.md', '')}>
         docs/{part}
@@ -25,7 +25,7 @@ const withLinks = (text: string) =>
     ),
   );
 
-/** Text from the API, in which backticks mark code. The path of a guide becomes a link. */
+/** Text from the API, in which backticks mark code. The path of a manual page becomes a link. */
 export function Message({ text }: { text: string }) {
   return text.split(/`([^`]*)`/).map((part, index) => (index % 2 ? <code key={index}>{part}</code> : withLinks(part)));
 }

@@ -5,13 +5,13 @@ export default {
   pages: [
     {
       path: '/audit',
-      guide: 'audit',
+      guide: 'guides/audit',
       load: async () => (await import('./AuditLog')).AuditLog,
       nav: { section: 'Access', label: 'Audit log', icon: ScrollText, order: 80, permission: 'iam.audit.read' },
     },
     {
       path: '/projects/$project/audit',
-      guide: 'audit',
+      guide: 'guides/audit',
       load: async () => (await import('./AuditLog')).ProjectAuditLog,
       nav: { section: 'Project', label: 'Activity', icon: ScrollText, order: 80, permission: 'iam.audit.read' },
     },

@@ -5,13 +5,13 @@ export default {
   pages: [
     {
       path: '/projects/$project/backups',
-      guide: 'backups',
+      guide: 'guides/backups',
       load: async () => (await import('./Backups')).Backups,
       nav: { section: 'Data', label: 'Backups', icon: Archive, order: 20 },
     },
     {
       path: '/backup-targets',
-      guide: 'backups',
+      guide: 'guides/backups',
       load: async () => (await import('./Targets')).Targets,
       nav: {
         section: 'Operations',

@@ -5,7 +5,7 @@ export default {
   pages: [
     {
       path: '/host-networking',
-      guide: 'bridged-networks',
+      guide: 'guides/bridged-networks',
       load: async () => (await import('./HostNetworking')).HostNetworking,
       nav: {
         section: 'Infrastructure',
@@ -17,7 +17,7 @@ export default {
     },
     {
       path: '/bridged-networks/$network',
-      guide: 'bridged-networks',
+      guide: 'guides/bridged-networks',
       load: async () => (await import('./Bridges')).BridgePage,
     },
   ],

@@ -5,13 +5,13 @@ export default {
   pages: [
     {
       path: '/logs',
-      guide: 'monitoring',
+      guide: 'guides/monitoring',
       load: async () => (await import('./Logs')).Logs,
       nav: { section: 'Operations', label: 'Logs', icon: FileText, order: 45, permission: 'cluster.log.read' },
     },
     {
       path: '/keys',
-      guide: 'key-rotation',
+      guide: 'guides/key-rotation',
       load: async () => (await import('./ClusterKeys')).ClusterKeys,
       nav: {
         section: 'Operations',
@@ -23,7 +23,7 @@ export default {
     },
     {
       path: '/cluster-backups',
-      guide: 'cluster-backups',
+      guide: 'guides/cluster-backups',
       load: async () => (await import('./ClusterBackups')).ClusterBackups,
       nav: {
         section: 'Operations',
@@ -35,7 +35,7 @@ export default {
     },
     {
       path: '/upgrades',
-      guide: 'machines#upgrading',
+      guide: 'guides/machines#upgrading',
       load: async () => (await import('./Upgrades')).Upgrades,
       nav: { section: 'Operations', label: 'Upgrades', icon: CircleArrowUp, order: 70, permission: 'vmc.node.list' },
     },

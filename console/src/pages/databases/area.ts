@@ -5,13 +5,13 @@ export default {
   pages: [
     {
       path: '/projects/$project/databases',
-      guide: 'flaredb',
+      guide: 'guides/flaredb',
       load: async () => (await import('./Databases')).Databases,
       nav: { section: 'Data', label: 'Databases', icon: Database, order: 10 },
     },
     {
       path: '/projects/$project/databases/$database',
-      guide: 'flaredb',
+      guide: 'guides/flaredb',
       load: async () => (await import('./Databases')).DatabasePage,
     },
   ],

@@ -5,7 +5,7 @@ export default {
   pages: [
     {
       path: '/devices',
-      guide: 'passthrough',
+      guide: 'guides/passthrough',
       load: async () => (await import('./Devices')).Devices,
       nav: { section: 'Infrastructure', label: 'Passthrough', icon: Cpu, order: 32, permission: 'vmc.node.list' },
     },

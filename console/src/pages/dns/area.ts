@@ -5,13 +5,13 @@ export default {
   pages: [
     {
       path: '/projects/$project/dns',
-      guide: 'dns-zones',
+      guide: 'guides/dns-zones',
       load: async () => (await import('./Zones')).Zones,
       nav: { section: 'Network', label: 'DNS', icon: Globe, order: 50 },
     },
     {
       path: '/projects/$project/dns/$zone',
-      guide: 'dns-zones',
+      guide: 'guides/dns-zones',
       load: async () => (await import('./ZonePage')).ZonePage,
     },
   ],

@@ -1,35 +1,28 @@
-// The manual of the running release. hearthd serves docs/PAGE.md as /console/docs/PAGE.txt.
+// The manual of the running release, with its table of contents and a search.
 import { useQuery } from '@tanstack/react-query';
 import { useLocation } from '@tanstack/react-router';
 import { lexer, type Tokens } from 'marked';
-import { useEffect } from 'react';
-import { request } from '../../api/client';
-import { ApiError } from '../../api/errors';
-import { Loaded, Page, useParam } from '../../kit';
-import { docsUrl } from '../../lib/docs';
-import { isServed, Markdown } from './Markdown';
+import { useEffect, useState } from 'react';
+import { Loaded, Page, useParam, useSearchParam } from '../../kit';
+import { Contents } from './Contents';
+import { fetchPage, INDEX } from './manual';
+import { Markdown } from './Markdown';
+import { SearchResults } from './SearchResults';
 import './docs.css';
 
-const INDEX = 'README';
-
 async function load(page: string) {
-  const response = isServed(page) ? await request(docsUrl(`${page}.txt`)) : undefined;
-  // The server answers an unknown path with the console itself.
-  if (!response?.headers.get('Content-Type')?.startsWith('text/plain'))
-    throw new ApiError(404, 'not_found', 'the documentation has no such page');
-  const tokens = lexer(await response.text());
+  const tokens = lexer(await fetchPage(page));
   const title = tokens.find((token): token is Tokens.Heading => token.type === 'heading');
   return { title: title?.text.replaceAll('`', ''), body: tokens.filter((token) => token !== title) };
 }
 
-export function Docs() {
-  const page = useParam('_splat') || INDEX;
+function Article({ page }: { page: string }) {
   const hash = useLocation({ select: (location) => location.hash });
-  const query = useQuery({ queryKey: ['docs', page], queryFn: () => load(page), refetchInterval: false });
+  const query = useQuery({ queryKey: ['docs', 'page', page], queryFn: () => load(page), refetchInterval: false });
   const { isSuccess } = query;
   useEffect(() => {
     if (isSuccess) document.getElementById(hash)?.scrollIntoView();
-  }, [hash, isSuccess]);
+  }, [page, hash, isSuccess]);
   return (
     <Page
       title={query.data?.title ?? 'Documentation'}
@@ -43,5 +36,31 @@ export function Docs() {
         )}
       </Loaded>
     </Page>
+  );
+}
+
+export function Docs() {
+  const page = useParam('_splat') || INDEX;
+  const [search, setSearch] = useSearchParam('q');
+  // The URL changes a moment after each key, which would move the cursor and lose fast keystrokes.
+  const [typed, setTyped] = useState<string>();
+  return (
+    <div className="docs-layout">
+      <div className="docs-search" role="search">
+        <input
+          type="search"
+          aria-label="Search the manual"
+          placeholder="Search the manual"
+          value={typed ?? search}
+          onChange={(event) => {
+            setTyped(event.target.value);
+            setSearch(event.target.value);
+          }}
+          onBlur={() => setTyped(undefined)}
+        />
+      </div>
+      {search.trim() ? <SearchResults search={search} /> : <Article page={page} />}
+      <Contents page={page} />
+    </div>
   );
 }

@@ -2,18 +2,9 @@
 import type { MarkedToken, Token } from 'marked';
 import { createElement, type ReactNode } from 'react';
 import { CodeBlock, Link } from '../../kit';
+import { anchorOf } from './manual';
 
-/** Whether bin/hearthd/build.rs embeds pages of this kind. */
-export const isServed = (page: string) => /^(README|cli|(guides|runbooks)\/[\w-]+)$/.test(page);
-
-/** A heading's anchor, as on GitHub. */
-const anchorOf = (heading: string) =>
-  heading
-    .toLowerCase()
-    .replace(/[^\w -]/g, '')
-    .replaceAll(' ', '-');
-
-/** A link to another file of the repository stays text. */
+/** A link to a file outside the manual stays text. */
 function Reference({ href, page, children }: { href: string; page: string; children: ReactNode }) {
   const { protocol, pathname, hash } = new URL(href, `file:///docs/${page}.md`);
   if (protocol === 'https:')
@@ -22,8 +13,8 @@ function Reference({ href, page, children }: { href: string; page: string; child
         {children}
       </a>
     );
-  const target = pathname.replace(/^\/docs\/|\.md$/g, '');
-  return isServed(target) ? (
+  const target = /^\/docs\/(.+)\.md$/.exec(pathname)?.[1];
+  return target ? (
     <Link to={`/docs/${target}` as string} hash={hash.slice(1)}>
       {children}
     </Link>

@@ -5,13 +5,13 @@ export default {
   pages: [
     {
       path: '/projects/$project/floating-ips',
-      guide: 'floating-ips',
+      guide: 'guides/floating-ips',
       load: async () => (await import('./FloatingIps')).FloatingIps,
       nav: { section: 'Network', label: 'Floating IPs', icon: MapPin, order: 30 },
     },
     {
       path: '/projects/$project/floating-ips/$ip',
-      guide: 'floating-ips',
+      guide: 'guides/floating-ips',
       load: async () => (await import('./FloatingIps')).FloatingIpPage,
     },
   ],

@@ -5,7 +5,7 @@ export default {
   pages: [
     {
       path: '/projects/$project/images',
-      guide: 'images',
+      guide: 'guides/images',
       load: async () => (await import('./Images')).Images,
       nav: { section: 'Compute', label: 'Images', icon: Disc3, order: 20 },
     },

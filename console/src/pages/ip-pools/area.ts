@@ -5,7 +5,7 @@ export default {
   pages: [
     {
       path: '/ip-pools',
-      guide: 'floating-ips',
+      guide: 'guides/floating-ips',
       load: async () => (await import('./IpPools')).IpPools,
       nav: { section: 'Infrastructure', label: 'IP pools', icon: Layers, order: 40, permission: 'vmc.ippool.list' },
     },

@@ -5,13 +5,13 @@ export default {
   pages: [
     {
       path: '/projects/$project/load-balancers',
-      guide: 'load-balancers',
+      guide: 'guides/load-balancers',
       load: async () => (await import('./LoadBalancers')).LoadBalancers,
       nav: { section: 'Network', label: 'Load balancers', icon: Split, order: 40 },
     },
     {
       path: '/projects/$project/load-balancers/$balancer',
-      guide: 'load-balancers',
+      guide: 'guides/load-balancers',
       load: async () => (await import('./LoadBalancers')).LoadBalancerPage,
     },
   ],

@@ -5,18 +5,18 @@ export default {
   pages: [
     {
       path: '/projects/$project/networks',
-      guide: 'networks',
+      guide: 'guides/networks',
       load: async () => (await import('./Networks')).Networks,
       nav: { section: 'Network', label: 'Networks', icon: Network, order: 10 },
     },
     {
       path: '/projects/$project/networks/$network',
-      guide: 'networks',
+      guide: 'guides/networks',
       load: async () => (await import('./Networks')).NetworkPage,
     },
     {
       path: '/projects/$project/trace',
-      guide: 'network-trace',
+      guide: 'guides/network-trace',
       load: async () => (await import('./Trace')).Trace,
       nav: { section: 'Network', label: 'Packet trace', icon: Route, order: 60, permission: 'vmc.network.trace' },
     },

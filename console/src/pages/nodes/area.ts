@@ -5,10 +5,10 @@ export default {
   pages: [
     {
       path: '/nodes',
-      guide: 'machines',
+      guide: 'guides/machines',
       load: async () => (await import('./Nodes')).Nodes,
       nav: { section: 'Infrastructure', label: 'Nodes', icon: Server, order: 10, permission: 'vmc.node.list' },
     },
-    { path: '/nodes/$node', guide: 'machines', load: async () => (await import('./NodePage')).NodePage },
+    { path: '/nodes/$node', guide: 'guides/machines', load: async () => (await import('./NodePage')).NodePage },
   ],
 } satisfies Area;

@@ -5,7 +5,7 @@ export default {
   pages: [
     {
       path: '/notifications',
-      guide: 'notifications',
+      guide: 'guides/notifications',
       load: async () => (await import('./Notifications')).Notifications,
       nav: {
         section: 'Operations',

@@ -5,7 +5,7 @@ export default {
   pages: [
     {
       path: '/',
-      guide: 'console',
+      guide: 'guides/console',
       load: async () => (await import('./Overview')).Overview,
       nav: { section: 'Home', label: 'Overview', icon: LayoutDashboard, order: 0 },
     },

@@ -5,7 +5,7 @@ export default {
   pages: [
     {
       path: '/projects/$project/placement-groups',
-      guide: 'placement#placement-groups',
+      guide: 'guides/placement#placement-groups',
       load: async () => (await import('./PlacementGroups')).PlacementGroups,
       nav: { section: 'Compute', label: 'Placement groups', icon: Group, order: 40 },
     },

@@ -5,7 +5,7 @@ export default {
   pages: [
     {
       path: '/projects/$project/quota',
-      guide: 'projects#quotas',
+      guide: 'guides/projects#quotas',
       load: async () => (await import('./Quota')).Quota,
       nav: { section: 'Project', label: 'Quota and usage', icon: Gauge, order: 10 },
     },

@@ -5,13 +5,13 @@ export default {
   pages: [
     {
       path: '/projects/$project/security-groups',
-      guide: 'networks#security-groups',
+      guide: 'guides/networks#security-groups',
       load: async () => (await import('./SecurityGroups')).SecurityGroups,
       nav: { section: 'Network', label: 'Security groups', icon: Shield, order: 20 },
     },
     {
       path: '/projects/$project/security-groups/$group',
-      guide: 'networks#security-groups',
+      guide: 'guides/networks#security-groups',
       load: async () => (await import('./SecurityGroups')).SecurityGroupPage,
     },
   ],

@@ -5,7 +5,7 @@ export default {
   pages: [
     {
       path: '/authentication',
-      guide: 'sign-in',
+      guide: 'guides/sign-in',
       load: async () => (await import('./Authentication')).Authentication,
       nav: { section: 'Access', label: 'Authentication', icon: LogIn, order: 55, permission: 'iam.provider.list' },
     },

@@ -5,13 +5,13 @@ export default {
   pages: [
     {
       path: '/projects/$project/volumes',
-      guide: 'volumes',
+      guide: 'guides/volumes',
       load: async () => (await import('./Volumes')).Volumes,
       nav: { section: 'Compute', label: 'Volumes', icon: HardDrive, order: 30 },
     },
     {
       path: '/projects/$project/volumes/$volume',
-      guide: 'volumes',
+      guide: 'guides/volumes',
       load: async () => (await import('./Volumes')).VolumePage,
     },
   ],

@@ -1,0 +1,1 @@
+export{t as Backups}from"./Backups-BsOOlVfV.js";

@@ -1,1 +1,0 @@
-export{t as BridgePage}from"./Bridges-BcHOW1Dl.js";

@@ -1,1 +1,0 @@
-export{t as Metrics}from"./Metrics-Bq7MiQVV.js";

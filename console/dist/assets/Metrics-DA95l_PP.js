@@ -1,0 +1,1 @@
+export{t as Metrics}from"./Metrics-C7WslM9M.js";

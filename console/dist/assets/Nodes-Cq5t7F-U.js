@@ -1,0 +1,1 @@
+export{r as Nodes}from"./Nodes-CTEMut6Y.js";

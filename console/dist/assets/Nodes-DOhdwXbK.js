@@ -1,1 +1,0 @@
-export{r as Nodes}from"./Nodes-CNy1m-Jg.js";

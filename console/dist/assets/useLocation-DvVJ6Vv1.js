@@ -1,1 +1,0 @@
-import{fn as e,mn as t,pn as n}from"./kit-B_FRfKYD.js";function r(r){let i=t();return n(i.stores.location,e(r,i))}export{r as t};
