@@ -121,7 +121,7 @@ export function Copyable({ text }: { text: string }) {
 export function CodeBlock({ text }: { text: string }) {
   return (
     <div className="code-block">
-      <pre>{text}</pre>
+      <pre tabIndex={0}>{text}</pre>
       <CopyButton text={text} />
     </div>
   );

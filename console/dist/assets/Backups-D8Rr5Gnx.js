@@ -1,0 +1,1 @@
+export{t as Backups}from"./Backups-D0E4Ot7L.js";

@@ -1,1 +1,0 @@
-export{t as Backups}from"./Backups-BsOOlVfV.js";

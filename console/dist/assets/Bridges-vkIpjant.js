@@ -1,0 +1,1 @@
+export{t as BridgePage}from"./Bridges-WTzYEBAR.js";

@@ -1,1 +1,0 @@
-export{t as BridgePage}from"./Bridges-BUfZwP9h.js";

@@ -1,1 +1,0 @@
-export{t as Metrics}from"./Metrics-C7WslM9M.js";

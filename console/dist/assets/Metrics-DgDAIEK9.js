@@ -1,0 +1,1 @@
+export{t as Metrics}from"./Metrics-DW2dCTVO.js";

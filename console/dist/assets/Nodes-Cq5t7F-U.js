@@ -1,1 +1,0 @@
-export{r as Nodes}from"./Nodes-CTEMut6Y.js";

@@ -1,1 +1,0 @@
-export{n as Trash}from"./Trash-D-akQISp.js";

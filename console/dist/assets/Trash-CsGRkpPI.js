@@ -1,0 +1,1 @@
+export{n as Trash}from"./Trash-0HvgEEMR.js";

@@ -1,1 +1,0 @@
-export{t as Users}from"./Users-CIgXH05j.js";

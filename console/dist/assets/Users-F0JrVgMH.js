@@ -1,0 +1,1 @@
+export{t as Users}from"./Users-CXpiA1IA.js";

@@ -1,1 +1,0 @@
-import{Nt as e}from"./kit-CXQmFQYU.js";var t={name:`route`,size:24,node:[[`path`,{d:`M9 5h8.5a1 1 0 0 1 0 7h-11a1 1 0 0 0 0 7H15`,key:`1f0jh4`}],[`circle`,{cx:`18`,cy:`19`,r:`3`,key:`1xt0gg`}],[`circle`,{cx:`6`,cy:`5`,r:`3`,key:`151irh`}]]};t.node;var n=e(t);export{n as t};

@@ -1,0 +1,1 @@
+import{hn as e,mn as t,pn as n}from"./kit-C1-qbkfc.js";function r(r){let i=e();return t(i.stores.location,n(r,i))}export{r as t};

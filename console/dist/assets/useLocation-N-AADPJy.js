@@ -1,1 +1,0 @@
-import{hn as e,mn as t,pn as n}from"./kit-CXQmFQYU.js";function r(r){let i=e();return t(i.stores.location,n(r,i))}export{r as t};
