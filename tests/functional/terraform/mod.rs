@@ -178,7 +178,7 @@ fn serve_once(file_name: &str, content: Vec<u8>) -> Result<String> {
 /// Checks that a test configuration uses every resource type, and that the guide has a section for each that
 /// names all of its attributes.
 fn check_documented(schemas: &Value, configurations: &str) -> Result<()> {
-    let guide = fs::read_to_string(root().join("docs/guides/terraform.md"))?;
+    let guide = fs::read_to_string(root().join("docs/reference/terraform.md"))?;
     let resources =
         schemas["provider_schemas"]["hearth.internal/hearth/hearth"]["resource_schemas"].as_object();
     for (name, schema) in resources.context("no resources")? {
