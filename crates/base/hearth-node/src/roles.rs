@@ -419,6 +419,7 @@ pub static ROLES: &[Role] = &[
         exposed: false,
         store: StoreAccess::Node,
         settings: agent_settings,
+        newer_keys: &["api_address"],
         ..ROLE_DEFAULTS
     },
     Role {
@@ -834,6 +835,9 @@ fn agent_settings(layout: &Layout, process: &Process) -> Value {
 json!({ "address": address, "guests": guests.network(), "guests_prefix": guests.prefix_len() })
 });
 
+    let api_host = spec.address.filter(|_| spec.runs("api"));
+    let api_address = api_host.map(|address| SocketAddr::new(address, layout.port(API)));
+
     json!({
         "node": process.node,
         // The control-plane servers that the agent connects to.
@@ -851,5 +855,6 @@ json!({ "address": address, "guests": guests.network(), "guests_prefix": guests.
         "guard_dir": layout.state_dir(&format!("guard-{}", process.node)),
         "shared_dir": layout.shared_dir(),
         "lan": lan,
+        "api_address": api_address,
     })
 }

@@ -65,6 +65,10 @@ pub struct AgentConfig {
     /// to the PlasmaVMC server on that node, which passes them on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub resolvers: Vec<SocketAddr>,
+    /// The API proxy on this machine, at the machine's address. Routed guests reach it as they reach the proxies of
+    /// other machines. Unset: they cannot reach it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub api_address: Option<SocketAddr>,
     /// Number of virtual CPUs available to guests. 0 selects the machine's number of CPUs.
     #[serde(default)]
     pub vcpus: u32,

@@ -105,6 +105,7 @@ async fn start_node_with(dir: &std::path::Path, hypervisor: Arc<dyn Hypervisor>)
         resolver: None,
         resolvers: vec!["127.0.0.1:9".parse().unwrap()],
         lan: None,
+        api_address: None,
         vcpus: 2,
         memory_mib: 512,
         probe_image: None,

@@ -5,6 +5,7 @@
 //! private network, or bridged to a LAN. A seed is the NoCloud data from which cloud-init configures a guest.
 
 mod allowed;
+mod api_relay;
 mod async_socket;
 mod bridged;
 mod dhcp;
@@ -109,7 +110,8 @@ impl Network {
         };
         let resolvers = Resolvers::new(&agent.all_resolvers(), &agent.hubs, identity)?;
         let open_routed = async || {
-            let routed = Routed::open(agent.node.as_str(), data_dir, resolvers.clone(), tasks).await?;
+            let mut routed = Routed::open(agent.node.as_str(), data_dir, resolvers.clone(), tasks).await?;
+            routed.api_address = agent.api_address;
             if let Some(lan) = &agent.lan {
                 routed.join(lan).await?;
             }

@@ -216,6 +216,8 @@ impl State {
 pub(crate) struct Routed {
     /// The connection to the control plane, from which guests get their identity tokens.
     pub(super) hub: Option<crate::hub_client::CurrentHub>,
+    /// The API proxy on this machine, to which guests' connections are relayed.
+    pub(super) api_address: Option<std::net::SocketAddr>,
     pub(super) ports: PortState,
     pub(super) netlink: Handle,
     pub(super) edge: Edge,
@@ -365,6 +367,7 @@ impl Routed {
         };
         let routed = Self {
             hub: None,
+            api_address: None,
             edge,
             host_status,
             cluster_link,
@@ -434,6 +437,7 @@ impl Routed {
                 dns_udp_port: 1,
                 dns_tcp_port: 1,
                 resolver_ports: [1].into(),
+                api: None,
             };
             let mut table = Table::open(format!("hearth_try_{}", node.replace('-', "_"))).await?;
             let no_groups: &[String] = &[];

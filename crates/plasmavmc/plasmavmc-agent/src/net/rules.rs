@@ -1,5 +1,6 @@
 //! The nftables rules of one guest port. The guest may send only from its own addresses. On this host it can
-//! reach only its DHCP, DNS and metadata services. All other traffic is subject to its security groups.
+//! reach only its DHCP, DNS and metadata services, and the API. The API and all other traffic are subject to its
+//! security groups.
 //!
 //! Replies always pass (`ct direction reply`), while every packet from the side that opened a connection is
 //! checked against the current rules. Removing a rule therefore ends exactly the connections that it had
@@ -14,9 +15,9 @@
 //! The chain names are visible in the kernel's ruleset. Each port has these chains:
 //!
 //! - `speaks`: anti-spoofing for packets from the guest
-//! - `marks`: sets the connection mark of a private network
+//! - `marks`: sets the connection mark of a private network, and passes API requests to `sends`
 //! - `answers`: sets the conntrack zone of the host's packets to the guest
-//! - `asks`: redirects DNS and metadata requests to the agent's ports
+//! - `asks`: redirects DNS, metadata and API requests to the agent's ports
 //! - `leaves`: masquerades traffic that leaves the guest's network
 //! - `calls`: filters traffic from the guest to the host
 //! - `sends`: egress filter
@@ -28,6 +29,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::{IpNet, Ipv4Net};
 use plasmavmc_core::Direction;
 
+use super::api_relay::ApiRedirect;
 use super::ipv6::rules::{GUEST_INPUT_RULES, INGRESS_EXEMPTIONS, Rules6};
 use super::layout::SHARED_NETWORK;
 use super::{layout, private_network};
@@ -163,6 +165,8 @@ pub(super) struct GuestRules {
     pub(super) dns_tcp_port: u16,
     /// Ports of the cluster's name servers.
     pub(super) resolver_ports: BTreeSet<u16>,
+    /// `None`: the node has no API proxy that guests could reach.
+    pub(super) api: Option<ApiRedirect>,
 }
 
 /// A guest's network in one address family.
@@ -213,6 +217,11 @@ impl GuestRules {
             .chain([subnet])
     }
 
+    /// Matches the guest's packets to the API proxy on its node.
+    fn api_match(&self) -> Option<String> {
+        Some(self.api?.packet_match(&any_of(self.ranges())))
+    }
+
     fn families(&self) -> Vec<Family> {
         let ipv4 = Family {
             keyword: "ip",
@@ -245,6 +254,12 @@ impl GuestRules {
             zone_rules = format!("ct zone set {}\n", self.network);
         }
 
+        if let Some(api_match) = self.api_match() {
+            // These packets never reach the forward hook. This chain runs before the redirection, so the egress
+            // rules see the address that the guest has sent them to.
+            mark_rules.push_str(&format!("{api_match} goto {}_sends\n", self.tap));
+        }
+
         let mut masquerade_rules = String::new();
         for Family { keyword, ranges, .. } in families.iter().filter(|family| family.masquerade) {
             masquerade_rules.push_str(&format!(
@@ -273,7 +288,7 @@ impl GuestRules {
         ]
     }
 
-    /// Returns the rules that redirect metadata and DNS requests to the agent's ports.
+    /// Returns the rules that redirect metadata, DNS and API requests to the agent's ports.
     fn redirect_rules(&self) -> String {
         let Self {
             gateway,
@@ -287,6 +302,9 @@ impl GuestRules {
              ip daddr {gateway} udp dport 53 redirect to :{dns_udp_port}\n\
              ip daddr {gateway} tcp dport 53 redirect to :{dns_tcp_port}\n"
         );
+        if let Some((api, api_match)) = self.api.zip(self.api_match()) {
+            text.push_str(&format!("{api_match} redirect to :{}\n", api.relay_port));
+        }
         if let Some(ipv6) = &self.ipv6 {
             text.push_str(&ipv6.dns_redirect_rules());
         }
@@ -336,7 +354,12 @@ impl GuestRules {
                 // The node itself serves the metadata address and DHCP broadcasts, so they count as internal.
                 let services = ["169.254.169.254", "255.255.255.255"].map(str::to_owned);
                 let internal_ranges: Vec<String> = self.ranges().chain(services).collect();
-                private_network::mark_and_zone_rules(network, "ip", &internal_ranges)
+                let mut text = private_network::mark_and_zone_rules(network, "ip", &internal_ranges);
+                if let Some(api_match) = self.api_match() {
+                    // The relay's replies carry the network's zone. The first zone that a packet gets counts.
+                    text.insert_str(0, &format!("{api_match} ct zone set {network}\n"));
+                }
+                text
             }
         };
         // A DHCP client may send before it has an address, but no guest may act as a DHCP server.
@@ -506,6 +529,7 @@ mod tests {
             dns_udp_port: 1002,
             dns_tcp_port: 1003,
             resolver_ports: BTreeSet::from([53, 5353]),
+            api: None,
         }
     }
 

@@ -1,4 +1,4 @@
-//! Starts the DHCP, DNS and metadata services that are bound to a routed guest's tap.
+//! Starts the DHCP, DNS and metadata services and the API relay that are bound to a routed guest's tap.
 
 use std::io;
 use std::net::SocketAddr;
@@ -9,6 +9,7 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio_util::sync::CancellationToken;
 
 use super::{AttachedPort, Routed};
+use crate::net::api_relay::{self, ApiRedirect};
 use crate::net::error::NetError;
 use crate::net::guest::Guest;
 use crate::net::ipv6;
@@ -60,6 +61,17 @@ impl Routed {
             None => (None, None),
         };
 
+        let stop = CancellationToken::new();
+        let mut api = None;
+        if let Some(api_address) = self.api_address {
+            let listener = listen_tcp(tap, guest).map_err(NetError::io("relay API connections"))?;
+            api = Some(ApiRedirect {
+                api_port: api_address.port(),
+                relay_port: port_of(listener.local_addr())?,
+            });
+            self.spawn("API relay", &stop, api_relay::serve(listener, api_address));
+        }
+
         // The firewall redirects the guest's requests to the ports that the sockets were given.
         let rules = GuestRules {
             tap: tap.to_owned(),
@@ -75,9 +87,9 @@ impl Routed {
             dns_udp_port: port_of(dns_udp.local_addr())?,
             dns_tcp_port: port_of(dns_tcp.local_addr())?,
             resolver_ports: self.resolvers.ports(),
+            api,
         };
 
-        let stop = CancellationToken::new();
         let router = metadata::router(guest.clone()).merge(identity::router(guest, self.hub.clone()));
         if let Some(services) = ipv6_services {
             self.spawn("IPv6 services", &stop, services);

@@ -4,6 +4,7 @@
 //! A scenario consists of two tests. The outer one calls [`Variant::run`], which starts this test binary
 //! again in a new namespace to run the inner, ignored one.
 
+mod api_relay;
 mod bench;
 mod bridged;
 mod bridged_options;

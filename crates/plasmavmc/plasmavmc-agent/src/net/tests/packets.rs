@@ -155,6 +155,24 @@ pub(in crate::net) fn syn(from: Socket, to: Socket, data: &[u8]) -> Vec<u8> {
     checksummed(TCP, from.0, to.0, segment, 16)
 }
 
+/// Completes the handshake that [`syn`] has begun over IPv4, if `frame` is the reply of `to`.
+pub(in crate::net) fn ack(from: Socket, to: Socket, frame: &[u8]) -> Option<Vec<u8>> {
+    let reply = frame.get(IPV4_PAYLOAD_OFFSET..)?;
+    let is_syn_ack = reply.starts_with(&ports(to, from)) && reply.get(13) == Some(&0x12);
+    if !is_syn_ack || source(frame) != to.into() {
+        return None;
+    }
+    let next_sequence = u32::from_be_bytes(reply[4..8].try_into().unwrap()).wrapping_add(1);
+    let segment = [
+        &ports(from, to)[..],
+        &reply[8..12],
+        &next_sequence.to_be_bytes(),
+        &[0x50, 0x10, 0xff, 0, 0, 0, 0, 0],
+    ]
+    .concat();
+    Some(checksummed(TCP, from.0, to.0, segment, 16))
+}
+
 /// Builds an ICMP or ICMPv6 message; `body` follows the checksum.
 pub(in crate::net) fn icmp(kind: u8, from: IpAddr, to: IpAddr, body: &[u8]) -> Vec<u8> {
     let protocol = if from.is_ipv6() { ICMPV6 } else { ICMP };
