@@ -49,8 +49,8 @@ func TestOnlyHearthSaysNotFound(t *testing.T) {
 func TestListsFollowTheirPagesAndNamesStayOneSegment(t *testing.T) {
 	client := serve(t, func(w http.ResponseWriter, r *http.Request) {
 		pages := map[string]string{
-			"/v1/projects/a%2Fb/vms":              `{"items":[{}],"next_page_token":"t"}`,
-			"/v1/projects/a%2Fb/vms?page_token=t": `{"items":[{},{}]}`,
+			"/v1/projects/a%2Fb/vms?limit=1000":              `{"items":[{}],"next_page_token":"t"}`,
+			"/v1/projects/a%2Fb/vms?limit=1000&page_token=t": `{"items":[{},{}]}`,
 		}
 		fmt.Fprint(w, pages[r.RequestURI])
 	})

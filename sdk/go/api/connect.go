@@ -17,13 +17,20 @@ type Config struct {
 	// URL is the cluster's API address, such as https://cloud.example.com:8440.
 	URL    string
 	APIKey string
+	// ServiceAccount, as PROJECT/NAME, replaces the API key in a VM that is linked to that account. See [VMIdentity].
+	ServiceAccount string
 	// The CAs to trust, in a PEM file or as PEM text. Default: those of the system.
 	CAFile, CACertificate string
 }
 
-// ConfigFromEnv reads HEARTH_URL, HEARTH_API_KEY and HEARTH_CA_FILE, as the CLI does.
+// ConfigFromEnv reads HEARTH_URL, HEARTH_API_KEY and HEARTH_CA_FILE, as the CLI does, and HEARTH_SERVICE_ACCOUNT.
 func ConfigFromEnv() Config {
-	return Config{URL: os.Getenv("HEARTH_URL"), APIKey: os.Getenv("HEARTH_API_KEY"), CAFile: os.Getenv("HEARTH_CA_FILE")}
+	return Config{
+		URL:            os.Getenv("HEARTH_URL"),
+		APIKey:         os.Getenv("HEARTH_API_KEY"),
+		ServiceAccount: os.Getenv("HEARTH_SERVICE_ACCOUNT"),
+		CAFile:         os.Getenv("HEARTH_CA_FILE"),
+	}
 }
 
 // New returns a client. It does not connect yet.
@@ -32,14 +39,28 @@ func New(config Config) (*Client, error) {
 		return nil, fmt.Errorf("%q is not an HTTPS URL such as https://cloud.example.com:8440", config.URL)
 	}
 	key := strings.TrimSpace(config.APIKey)
-	if key == "" {
-		return nil, errors.New("the API key is empty; create one with `hearth iam key create`")
+	if key == "" && config.ServiceAccount == "" {
+		return nil, errors.New("the API key is empty; create one with `hearth iam api-key create`")
+	}
+	if key != "" && config.ServiceAccount != "" {
+		return nil, errors.New("both an API key and a service account are set; remove one of them")
 	}
 	transport, err := NewHTTPClient(config.CAFile, config.CACertificate)
 	if err != nil {
 		return nil, err
 	}
-	return &Client{HTTP: transport, URLs: URLsAt(config.URL), Token: func(context.Context) (string, error) { return key, nil }}, nil
+	client := &Client{HTTP: transport, URLs: URLsAt(config.URL)}
+	if key != "" {
+		client.Token = func(context.Context) (string, error) { return key, nil }
+		return client, nil
+	}
+	session, err := newVMSession(client, config.ServiceAccount)
+	if err != nil {
+		return nil, err
+	}
+	client.Token = session.token
+	client.RenewToken = session.renew
+	return client, nil
 }
 
 // NewHTTPClient trusts the given CAs, or without any those of the system.

@@ -109,6 +109,41 @@ func (c *Client) UpdateServiceAccount(ctx context.Context, project string, accou
 	return call[ServiceAccountView](ctx, c, request{service: "aegis", method: "PATCH", path: []string{"v1", "projects", project, "service-accounts", account}, body: body})
 }
 
+// CreateRole calls POST /v1/roles.
+func (c *Client) CreateRole(ctx context.Context, body NewRole) (*RoleView, error) {
+	return call[RoleView](ctx, c, request{service: "aegis", method: "POST", path: []string{"v1", "roles"}, body: body})
+}
+
+// GetRole calls GET /v1/roles/{role}.
+func (c *Client) GetRole(ctx context.Context, role string) (*RoleView, error) {
+	return call[RoleView](ctx, c, request{service: "aegis", method: "GET", path: []string{"v1", "roles", role}})
+}
+
+// ChangeRole calls PUT /v1/roles/{role}.
+func (c *Client) ChangeRole(ctx context.Context, role string, body RoleChange) (*RoleView, error) {
+	return call[RoleView](ctx, c, request{service: "aegis", method: "PUT", path: []string{"v1", "roles", role}, body: body})
+}
+
+// DeleteRole calls DELETE /v1/roles/{role}.
+func (c *Client) DeleteRole(ctx context.Context, role string) error {
+	return c.do(ctx, request{service: "aegis", method: "DELETE", path: []string{"v1", "roles", role}}, nil)
+}
+
+// CreateLink calls POST /v1/links.
+func (c *Client) CreateLink(ctx context.Context, body Link) error {
+	return c.do(ctx, request{service: "aegis", method: "POST", path: []string{"v1", "links"}, body: body}, nil)
+}
+
+// ListLinks calls GET /v1/links. It takes [WithSubject].
+func (c *Client) ListLinks(ctx context.Context, query ...Param) (*[]Link, error) {
+	return call[[]Link](ctx, c, request{service: "aegis", method: "GET", path: []string{"v1", "links"}, query: query})
+}
+
+// DeleteLink calls DELETE /v1/links. It takes [WithSubject] and [WithProvider] and [WithSub].
+func (c *Client) DeleteLink(ctx context.Context, query ...Param) error {
+	return c.do(ctx, request{service: "aegis", method: "DELETE", path: []string{"v1", "links"}, query: query}, nil)
+}
+
 // CreateClientScope calls POST /v1/client-scopes.
 func (c *Client) CreateClientScope(ctx context.Context, body ClientScopeCreate) (*ClientScope, error) {
 	return call[ClientScope](ctx, c, request{service: "aegis", method: "POST", path: []string{"v1", "client-scopes"}, body: body})
@@ -201,6 +236,12 @@ type GroupView struct {
 	RequireMFA  *bool    `json:"require_mfa,omitzero"`
 }
 
+type Link struct {
+	Subject  string `json:"subject"`
+	Provider string `json:"provider"`
+	Sub      string `json:"sub"`
+}
+
 type NewBinding struct {
 	Subject   string     `json:"subject"`
 	Role      string     `json:"role"`
@@ -213,6 +254,12 @@ type NewProject struct {
 	Organisation *string           `json:"organisation,omitzero"`
 	Folder       *string           `json:"folder,omitzero"`
 	Labels       map[string]string `json:"labels,omitzero"`
+}
+
+type NewRole struct {
+	Name    string   `json:"name"`
+	Actions []string `json:"actions"`
+	On      *string  `json:"on,omitzero"`
 }
 
 type NewServiceAccount struct {
@@ -283,6 +330,16 @@ type ResourceQuotas struct {
 	Warnings []string `json:"warnings"`
 }
 
+type RoleChange struct {
+	Actions []string `json:"actions"`
+}
+
+type RoleView struct {
+	Name    string   `json:"name"`
+	Actions []string `json:"actions"`
+	Owner   *string  `json:"owner,omitzero"`
+}
+
 type ScopeClaim struct {
 	Name   string   `json:"name"`
 	Source string   `json:"source"`
@@ -325,6 +382,11 @@ type UserView struct {
 // GetOperation calls GET /v1/projects/{project}/operations/{operation}.
 func (c *Client) GetOperation(ctx context.Context, project string, operation string) (*Operation, error) {
 	return call[Operation](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "operations", operation}})
+}
+
+// ListOperations calls GET /v1/projects/{project}/operations. It takes [WithPageToken] and [WithFieldSelector].
+func (c *Client) ListOperations(ctx context.Context, project string, query ...Param) (*OperationList, error) {
+	return call[OperationList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "operations"}, query: query})
 }
 
 // CreateBackupSchedule calls POST /v1/projects/{project}/backup-schedules.
@@ -408,7 +470,7 @@ func (c *Client) GetVM(ctx context.Context, project string, vm string) (*Vm, err
 	return call[Vm](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "vms", vm}, hasDryRun: true})
 }
 
-// ListVms calls GET /v1/projects/{project}/vms. It takes [WithPageToken] and [WithLabelSelector].
+// ListVms calls GET /v1/projects/{project}/vms. It takes [WithPageToken] and [WithLabelSelector] and [WithLimit].
 func (c *Client) ListVms(ctx context.Context, project string, query ...Param) (*VmList, error) {
 	return call[VmList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "vms"}, hasDryRun: true, query: query})
 }
@@ -699,6 +761,11 @@ func (c *Client) CreateLoadBalancer(ctx context.Context, project string, body Lo
 // GetLoadBalancer calls GET /v1/projects/{project}/load-balancers/{load_balancer}.
 func (c *Client) GetLoadBalancer(ctx context.Context, project string, loadBalancer string) (*LoadBalancer, error) {
 	return call[LoadBalancer](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "load-balancers", loadBalancer}, hasDryRun: true})
+}
+
+// ListLoadBalancers calls GET /v1/projects/{project}/load-balancers. It takes [WithPageToken].
+func (c *Client) ListLoadBalancers(ctx context.Context, project string, query ...Param) (*LoadBalancerList, error) {
+	return call[LoadBalancerList](ctx, c, request{service: "plasmavmc", method: "GET", path: []string{"v1", "projects", project, "load-balancers"}, query: query})
 }
 
 // UpdateLoadBalancer calls PATCH /v1/projects/{project}/load-balancers/{load_balancer}.
@@ -1097,6 +1164,7 @@ type LabelsUpdate struct {
 }
 
 type LoadBalancer struct {
+	Name           string                  `json:"name"`
 	Pool           string                  `json:"pool"`
 	Address        string                  `json:"address"`
 	DNSName        string                  `json:"dns_name"`
@@ -1126,6 +1194,11 @@ type LoadBalancerHealthCheck struct {
 	TimeoutS           *int64  `json:"timeout_s,omitzero"`
 	HealthyThreshold   *int64  `json:"healthy_threshold,omitzero"`
 	UnhealthyThreshold *int64  `json:"unhealthy_threshold,omitzero"`
+}
+
+type LoadBalancerList struct {
+	Items         []LoadBalancer `json:"items"`
+	NextPageToken *string        `json:"next_page_token,omitzero"`
 }
 
 type LoadBalancerListener struct {
@@ -1250,6 +1323,11 @@ type Operation struct {
 	Error *string `json:"error,omitzero"`
 }
 
+type OperationList struct {
+	Items         []Operation `json:"items"`
+	NextPageToken *string     `json:"next_page_token,omitzero"`
+}
+
 type Output struct {
 	Chunks     []OutputChunk `json:"chunks"`
 	NextOffset int64         `json:"next_offset"`
@@ -1361,6 +1439,7 @@ type SignalRequest struct {
 type Vm struct {
 	ID             string            `json:"id"`
 	Name           string            `json:"name"`
+	ProjectID      string            `json:"project_id"`
 	Image          string            `json:"image"`
 	ImageID        string            `json:"image_id"`
 	BootVolume     *string           `json:"boot_volume,omitzero"`
@@ -1542,6 +1621,8 @@ type Volume struct {
 	Pool               *string           `json:"pool,omitzero"`
 	DeletionProtection *bool             `json:"deletion_protection,omitzero"`
 	Labels             map[string]string `json:"labels,omitzero"`
+	ProjectID          string            `json:"project_id"`
+	CreatedAt          string            `json:"created_at"`
 }
 
 type VolumeAttach struct {
@@ -1791,11 +1872,17 @@ type DatabaseView struct {
 	QuotaRPS   *int64  `json:"quota_rps,omitzero"`
 }
 
+// WithFieldSelector sets the query parameter field_selector.
+func WithFieldSelector(value string) Param { return Param{"field_selector", value} }
+
 // WithForce sets the query parameter force.
 func WithForce(value bool) Param { return Param{"force", value} }
 
 // WithLabelSelector sets the query parameter label_selector.
 func WithLabelSelector(value string) Param { return Param{"label_selector", value} }
+
+// WithLimit sets the query parameter limit.
+func WithLimit(value int64) Param { return Param{"limit", value} }
 
 // WithOffset sets the query parameter offset.
 func WithOffset(value int64) Param { return Param{"offset", value} }
@@ -1806,8 +1893,17 @@ func WithOn(value string) Param { return Param{"on", value} }
 // WithPageToken sets the query parameter page_token.
 func WithPageToken(value string) Param { return Param{"page_token", value} }
 
+// WithProvider sets the query parameter provider.
+func WithProvider(value string) Param { return Param{"provider", value} }
+
 // WithSHA256 sets the query parameter sha256.
 func WithSHA256(value string) Param { return Param{"sha256", value} }
+
+// WithSub sets the query parameter sub.
+func WithSub(value string) Param { return Param{"sub", value} }
+
+// WithSubject sets the query parameter subject.
+func WithSubject(value string) Param { return Param{"subject", value} }
 
 // WithWaitS sets the query parameter wait_s.
 func WithWaitS(value int64) Param { return Param{"wait_s", value} }

@@ -2,6 +2,8 @@ package api
 
 import "context"
 
+const maxPageSize = 1000
+
 // all collects the pages of a list.
 func all[Page, Item any](fetch func(token Param) (*Page, error), split func(*Page) ([]Item, *string)) ([]Item, error) {
 	var items []Item
@@ -53,7 +55,7 @@ func (c *Client) AllCatalogImages(ctx context.Context) ([]CatalogImage, error) {
 
 // AllVms returns a project's VMs.
 func (c *Client) AllVms(ctx context.Context, project string) ([]Vm, error) {
-	return all(func(token Param) (*VmList, error) { return c.ListVms(ctx, project, token) },
+	return all(func(token Param) (*VmList, error) { return c.ListVms(ctx, project, WithLimit(maxPageSize), token) },
 		func(page *VmList) ([]Vm, *string) { return page.Items, page.NextPageToken })
 }
 
@@ -80,4 +82,17 @@ func (c *Client) AllDatabases(ctx context.Context) ([]DatabaseView, error) {
 func (c *Client) AllFloatingIPs(ctx context.Context, project string) ([]FloatingIp, error) {
 	return all(func(token Param) (*FloatingIpList, error) { return c.ListFloatingIps(ctx, project, token) },
 		func(page *FloatingIpList) ([]FloatingIp, *string) { return page.Items, page.NextPageToken })
+}
+
+// AllLoadBalancers returns a project's load balancers.
+func (c *Client) AllLoadBalancers(ctx context.Context, project string) ([]LoadBalancer, error) {
+	return all(func(token Param) (*LoadBalancerList, error) { return c.ListLoadBalancers(ctx, project, token) },
+		func(page *LoadBalancerList) ([]LoadBalancer, *string) { return page.Items, page.NextPageToken })
+}
+
+// OpenVolumeOperations returns the queued and running operations on the volume with this name.
+func (c *Client) OpenVolumeOperations(ctx context.Context, project, volume string) ([]Operation, error) {
+	selector := WithFieldSelector("state in (pending,running),volume=" + volume)
+	return all(func(token Param) (*OperationList, error) { return c.ListOperations(ctx, project, selector, token) },
+		func(page *OperationList) ([]Operation, *string) { return page.Items, page.NextPageToken })
 }
