@@ -81,7 +81,7 @@ use user::UserNetwork;
 /// The node's network mode.
 #[derive(Debug)]
 pub(crate) enum Network {
-    Routed(Routed),
+    Routed(Box<Routed>),
     User(UserNetwork),
 }
 
@@ -117,7 +117,7 @@ impl Network {
             }
             let lan_address = agent.lan.as_ref().map(|lan| lan.address);
             routed.edge.start(lan_address, &agent.hubs).await;
-            Ok::<_, NetError>(routed)
+            Ok::<_, NetError>(Box::new(routed))
         };
         match agent.network {
             NetworkPreference::User => Ok(open_user_mode()),
