@@ -58,7 +58,7 @@ install -m 644 "$here/console/dist/licenses.txt" "$root/usr/share/doc/hearth/con
 gzip -9n <"$here/CHANGELOG.md" >"$root/usr/share/doc/hearth/NEWS.gz"
 printf 'hearth (%s) unstable; urgency=medium\n\n  * NEWS.gz lists the changes.\n\n -- %s  %s\n' "$version" "$maintainer" \
   "$(date -u -R -d "@${SOURCE_DATE_EPOCH:-$(date +%s)}")" | gzip -9n >"$root/usr/share/doc/hearth/changelog.gz"
-install -D -m 644 -t "$root/usr/share/doc/hearth/guides" "$here"/docs/guides/*.md
+(cd "$here/docs" && find . -name '*.md' -exec install -D -m 644 {} "$root/usr/share/doc/hearth/{}" ';')
 install -d "$root/usr/share/lintian/overrides"
 printf '%s\n' "# The package ships this target." "hearth: systemd-service-file-refers-to-unusual-wantedby-target hearth.target *" \
   "# It embeds the units, which only make that directory read-only." "hearth: uses-dpkg-database-directly [usr/lib/hearth/bin/hearth]" \

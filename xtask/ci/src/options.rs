@@ -9,7 +9,7 @@ pub(crate) const USAGE: &str = "\
 Usage: ./test [--quick | --changed [BASE] | --full [--part NAME] [--stale]] [--only STEP]... [--filter EXPRESSION]
 
   (default)            what CI runs: lints, simulations and tests at a small size
-  --quick              formatting, lints, unit tests and the README's first VM
+  --quick              formatting, lints, unit tests and the first tutorial
   --changed [BASE]     the checks for files changed since BASE (default: the upstream branch, or HEAD)
   --full               full sizes, KVM, cloud images, the rack, foreign test suites; takes hours
   --part NAME          one part of --full

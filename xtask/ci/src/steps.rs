@@ -278,7 +278,8 @@ impl Plan<'_> {
     }
 
     fn full_checks(&self) -> [Step; 5] {
-        let doc = "RUSTDOCFLAGS='-D warnings' cargo doc --locked --workspace --no-deps --profile test";
+        let doc = "RUSTDOCFLAGS='-D warnings' cargo doc --locked --workspace --no-deps --profile test \
+                   && scripts/build-book";
         [
             self.step("doc", Lane::Background, doc),
             self.step("advisories", Lane::Background, "scripts/check-advisories"),

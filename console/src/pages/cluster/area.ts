@@ -35,7 +35,7 @@ export default {
     },
     {
       path: '/upgrades',
-      guide: 'guides/machines#upgrading',
+      guide: 'guides/rollouts',
       load: async () => (await import('./Upgrades')).Upgrades,
       nav: { section: 'Operations', label: 'Upgrades', icon: CircleArrowUp, order: 70, permission: 'vmc.node.list' },
     },
