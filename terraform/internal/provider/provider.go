@@ -139,7 +139,7 @@ func (c *cluster) useContext(name string, config api.Config) error {
 func (hearth) Resources(context.Context) []func() resource.Resource {
 	return []func() resource.Resource{
 		projects.resource, roleBindings.resource, quotas.resource, users.resource, groups.resource, serviceAccounts.resource,
-		clientScopes.resource,
+		roles.resource, identityLinks.resource, clientScopes.resource,
 		images.resource, vms.resource, placementGroups.resource, backupSchedules.resource, volumes.resource, volumeAttachments.resource,
 		vmReplications.resource,
 		networks.resource, bridgedNetworks.resource, deviceMappings.resource, vmNics.resource, securityGroups.resource, securityGroupRules.resource,

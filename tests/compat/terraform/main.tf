@@ -39,6 +39,17 @@ resource "hearth_service_account" "deploy" {
   name    = "deploy"
 }
 
+resource "hearth_role" "restarter" {
+  name    = "restarter"
+  actions = var.changed ? ["vmc.vm.stop", "vmc.vm.start"] : ["vmc.vm.start"]
+}
+
+resource "hearth_identity_link" "deploy" {
+  subject           = hearth_service_account.deploy.subject
+  identity_provider = "vm"
+  sub               = "0199c2f3-11aa-7c01-8d2e-5b7c9e0f3a41"
+}
+
 resource "hearth_group" "staff" {
   name        = "Staff"
   members     = [var.changed ? hearth_service_account.deploy.id : hearth_user.grace.id]

@@ -49,6 +49,10 @@ const RESOURCES: &[(&str, &str)] = &[
     ("hearth_dns_zone.shop", "shop.example"),
     ("hearth_floating_ip.web", "shop/web"),
     ("hearth_group.staff", "Staff"),
+    (
+        "hearth_identity_link.deploy",
+        "service-account/shop/deploy,vm,0199c2f3-11aa-7c01-8d2e-5b7c9e0f3a41",
+    ),
     ("hearth_image.blank", "shop/blank"),
     ("hearth_image.os", "shop/os-1.0"),
     ("hearth_ip_pool.public", "public"),
@@ -57,6 +61,7 @@ const RESOURCES: &[(&str, &str)] = &[
     ("hearth_placement_group.spread", "shop/spread"),
     ("hearth_project.shop", "shop"),
     ("hearth_quota.shop", "shop"),
+    ("hearth_role.restarter", "restarter"),
     ("hearth_role_binding.ada", "project/shop/BINDING"),
     ("hearth_security_group.db", "shop/db"),
     ("hearth_security_group.web", "shop/web"),
@@ -271,8 +276,8 @@ fn change(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     tofu.write("changed.auto.tfvars", "changed = true")?;
     let updated = "client_scope.orders database.orders device_mapping.gpu dns_record.mail dns_record.text dns_zone.shop \
                    floating_ip.web group.staff image.blank ip_pool.public load_balancer.web network.backend \
-                   quota.shop security_group.db security_group.web user.grace vm.spare vm.web vm_nic.shared \
-                   volume.data";
+                   quota.shop role.restarter security_group.db security_group.web user.grace vm.spare vm.web \
+                   vm_nic.shared volume.data";
     check_actions(&tofu.converge()?, &[("update", updated)])?;
 
     // The change has signed the zone. Its new keys are not all active yet, so the plan must refuse a

@@ -63,7 +63,7 @@ pub(super) fn go(words: &str) -> Cmd {
 }
 
 /// Whether Go can build the provider. If it cannot, reports the test as skipped.
-pub(super) fn has_go() -> bool {
+pub(crate) fn has_go() -> bool {
     let result = go("list -buildvcs=false -deps .").ok();
     if let Err(error) = &result {
         test_env::skip(format_args!(
