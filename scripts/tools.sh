@@ -3,7 +3,7 @@
 
 readonly TOOLS=${XDG_CACHE_HOME:-$HOME/.cache}/hearth/tools
 readonly VERSIONS=(go=1.26.3 actionlint=1.7.12 cargo-nextest=0.9.132 cargo-deny=0.19.0 ruff=0.16.9 deadnix=1.3.1 weed=4.18 oauth2-proxy=7.15.1 npm=20 tofu=1.11.5 traefik=3.7.1)
-readonly FULL_VERSIONS=(kube-apiserver=1.34.3 gitea=1.25.5 mdbook=0.5.2)
+readonly FULL_VERSIONS=(kube-apiserver=1.34.3 kubectl=1.34.3 helm=4.2.0 gitea=1.25.5 mdbook=0.5.2)
 readonly KEYCLOAK_VERSION=26.7.3 JAVA_VERSION=21
 
 # install_tool NAME VERSION PREFIX : conda-forge's build where micromamba is at hand, else from the tool's own registry.
@@ -15,6 +15,8 @@ install_tool() {
   npm) package=nodejs ;;
   tofu) package=opentofu ;;
   kube-apiserver) package=kubernetes-server ;;
+  kubectl) package=kubernetes-client ;;
+  helm) package=kubernetes-helm ;;
   esac
   if command -v micromamba >/dev/null && micromamba create --quiet --yes --prefix "$3" -c conda-forge "$package=$2" >&2; then
     return 0

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds a Debian cloud image out of Debian's packages, as root: build.sh OUT.qcow2
+# Builds a Debian cloud image out of Debian's packages, as root: build.sh OUT.qcow2 [FURTHER_PACKAGE...]
 # What is inside and what for stands in README.md.
 set -euo pipefail
 
@@ -9,7 +9,7 @@ readonly FAT_MIB=64 ROOT_MIB=1400   # the root partition is the last one, so tha
 
 # What Debian's own cloud images have, as far as it is about the cloud.
 readonly PACKAGES=(linux-image-cloud-amd64 systemd-sysv systemd-resolved dbus netplan.io cloud-init cloud-guest-utils fdisk
-  openssh-server sudo iproute2 ca-certificates qemu-guest-agent util-linux-extra)
+  openssh-server sudo iproute2 ca-certificates qemu-guest-agent util-linux-extra "${@:2}")
 readonly LEFT_OUT=(/usr/share/{man,info,doc,locale,lintian,bug}/'*')
 
 # shellcheck source=images/debian.sh
@@ -29,7 +29,7 @@ make_root() { # folder
 }
 
 main() {
-  [ $# -eq 1 ] || die "usage: build.sh OUT.qcow2"
+  [ $# -ge 1 ] || die "usage: build.sh OUT.qcow2 [FURTHER_PACKAGE...]"
   [ "$(id -u)" = 0 ] || die "only root can give files to other users; run it as root"
   need mmdebstrap mmdebstrap "it installs Debian into a folder"
   need mke2fs e2fsprogs "it makes the root file system"

@@ -118,6 +118,7 @@ dpkg-deb --extract "$package" "$work/deb"
 tarballs
 "$here/oci-image.sh" "$work/deb/usr/lib/hearth/bin" "$build" "$level" "$files/hearth-$version-linux-amd64.oci.tar" >"$work/debian-packages"
 providers
+"$here/kubernetes.sh" "$build" "$level" "$files" "$work/go-modules" >>"$work/debian-packages"
 "$here/sbom.py" "$build" "$work/go-modules" "$work/debian-packages" >"$files/hearth-$version.cdx.json"
 apt_repository
 [ -z "$include" ] || cp -n "$include"/* "$files"

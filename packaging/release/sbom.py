@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Prints a CycloneDX SBOM of the programs, the console, the Terraform provider and the OCI image.
+"""Prints a CycloneDX SBOM of the programs, the console, the Terraform provider and the OCI images.
 
 Usage: sbom.py VERSION GO_MODULES DEBIAN_PACKAGES
 """
