@@ -49,14 +49,15 @@ func (c *Controller) attach(ctx context.Context, volumeID, vmID string) (*api.Vo
 	}
 	if volume.VM == nil {
 		if volume, err = c.Session.AttachVolume(ctx, volume.ProjectID, volume.ID, api.VolumeAttach{VM: vm.ID}); err != nil {
-			return nil, err
+			return nil, refusalOf(err)
 		}
 		if volume, err = c.await(ctx, volume); err != nil {
 			return nil, err
 		}
 	}
 	if holder := hearth.Value(volume.VM); holder != vm.Name {
-		return nil, status.Errorf(codes.FailedPrecondition, "volume `%s` is attached to VM `%s`", volume.Name, holder)
+		return nil, status.Errorf(codes.FailedPrecondition,
+			"volume `%s` is attached to VM `%s`; if no pod uses it there, run `hearth volume detach %[1]s`", volume.Name, holder)
 	}
 	if volume.State == "attaching" || volume.State == "detaching" {
 		return nil, fmt.Errorf("volume `%s` is still %s; see `hearth volume show %[1]s`", volume.Name, volume.State)
@@ -82,13 +83,6 @@ func (c *Controller) detach(ctx context.Context, volumeID, vmID string) error {
 	if volume == nil {
 		return err
 	}
-	if volume.VM == nil {
-		// An attachment that waits for the volume's move, or for other work, is not in the volume's record yet. If this
-		// call returned now, the volume would end up on a node from which Kubernetes never detaches it.
-		if volume, err = c.awaitQueue(ctx, volume); err != nil {
-			return err
-		}
-	}
 	if volume, err = c.settle(ctx, volume); err != nil || volume.VM == nil {
 		return err
 	}
@@ -99,48 +93,17 @@ func (c *Controller) detach(ctx context.Context, volumeID, vmID string) error {
 		}
 	}
 	if volume, err = c.Session.DetachVolume(ctx, volume.ProjectID, volume.ID); err != nil {
-		return err
+		return refusalOf(err)
 	}
 	return c.Session.Wait(ctx, volume.ProjectID, volume.Operation)
 }
 
-// settle waits for an attachment or detachment that an interrupted call has begun.
+// settle waits for what an interrupted call has begun. A request that waits for the volume's move, or for other work, is
+// not in the volume's record yet. If it were missed, the volume could end up on a node from which Kubernetes never
+// detaches it.
 func (c *Controller) settle(ctx context.Context, volume *api.Volume) (*api.Volume, error) {
-	if volume.State != "attaching" && volume.State != "detaching" {
-		return volume, nil
-	}
-	return c.awaitEnd(ctx, volume, hearth.Value(volume.Operation))
-}
-
-func (c *Controller) awaitQueue(ctx context.Context, volume *api.Volume) (*api.Volume, error) {
-	open, err := c.Session.OpenVolumeOperations(ctx, volume.ProjectID, volume.Name)
-	if err != nil {
+	if err := c.awaitOpenOperations(ctx, volume.ProjectID, volume.Name, "attach_volume", "detach_volume"); err != nil {
 		return nil, err
-	}
-	var ids []string
-	for _, operation := range open {
-		ids = append(ids, operation.ID)
-	}
-	return c.awaitEnd(ctx, volume, ids...)
-}
-
-// awaitEnd waits until the operations are done or have failed, and reads the volume again.
-func (c *Controller) awaitEnd(ctx context.Context, volume *api.Volume, operationIDs ...string) (*api.Volume, error) {
-	for _, id := range operationIDs {
-		err := c.Session.Poll(ctx, func() (string, error) {
-			operation, err := c.Session.GetOperation(ctx, volume.ProjectID, id)
-			if api.IsNotFound(err) {
-				// Hearth forgets an operation some time after its end.
-				return "", nil
-			}
-			if err != nil || operation.State == "done" || operation.State == "failed" {
-				return "", err
-			}
-			return fmt.Sprintf("operation %s is %s", id, operation.State), nil
-		})
-		if err != nil {
-			return nil, err
-		}
 	}
 	return c.Session.GetVolume(ctx, volume.ProjectID, volume.ID)
 }

@@ -120,7 +120,7 @@ func (c *Controller) grow(ctx context.Context, id string, capacity *csi.Capacity
 	}
 	if size > volume.SizeBytes {
 		if volume, err = c.Session.ResizeVolume(ctx, volume.ProjectID, volume.ID, api.VolumeResize{SizeBytes: size}); err != nil {
-			return nil, err
+			return nil, refusalOf(err)
 		}
 		return c.await(ctx, volume)
 	}
@@ -141,7 +141,7 @@ func (c *Controller) find(ctx context.Context, id string) (*api.Volume, error) {
 	}
 	ref, isValid := hearth.ParseRef(id)
 	if !isValid {
-		return nil, nil
+		ref = hearth.Ref{Project: c.Session.Project, ID: id}
 	}
 	return c.Session.FindVolume(ctx, ref)
 }
@@ -160,4 +160,25 @@ func (c *Controller) await(ctx context.Context, volume *api.Volume) (*api.Volume
 		return nil, err
 	}
 	return c.Session.GetVolume(ctx, volume.ProjectID, volume.ID)
+}
+
+// awaitOpenOperations waits until a volume's queued and running operations of these kinds are done or have failed.
+func (c *Controller) awaitOpenOperations(ctx context.Context, project, volumeName string, kinds ...string) error {
+	open, err := c.Session.OpenVolumeOperations(ctx, project, volumeName, kinds...)
+	if err != nil {
+		return err
+	}
+	for _, listed := range open {
+		err := c.Session.Poll(ctx, func() (string, error) {
+			operation, err := c.Session.GetOperation(ctx, project, listed.ID)
+			if err != nil || operation.State == "done" || operation.State == "failed" {
+				return "", err
+			}
+			return "operation " + operation.ID + " is " + operation.State, nil
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }

@@ -59,19 +59,15 @@ func (n *Node) withVolume(volumeID, path string, change func() error) error {
 }
 
 func nodeStatusOf(err error) error {
-	if _, isStatus := status.FromError(err); isStatus {
-		return err
-	}
-	code := codes.Internal
 	switch {
 	case errors.Is(err, disk.ErrNoDevice), errors.Is(err, disk.ErrNotMounted):
-		code = codes.NotFound
+		return status.Error(codes.NotFound, err.Error())
 	case errors.Is(err, disk.ErrHoldsData):
-		code = codes.FailedPrecondition
+		return status.Error(codes.FailedPrecondition, err.Error())
 	case errors.Is(err, disk.ErrOtherMount):
-		code = codes.AlreadyExists
+		return status.Error(codes.AlreadyExists, err.Error())
 	}
-	return status.Error(code, err.Error())
+	return statusOf(err)
 }
 
 func isReadOnly(capability *csi.VolumeCapability) bool {

@@ -35,7 +35,7 @@ func (c *Controller) create(ctx context.Context, wanted creation) (*api.Volume, 
 	}
 	defer release()
 
-	volume, err := c.Session.FindVolume(ctx, hearth.Ref{Project: c.Session.Project, ID: request.Name})
+	volume, err := c.findCreated(ctx, request.Name, wanted.sourceID)
 	if err != nil {
 		return nil, err
 	}
@@ -56,6 +56,20 @@ func (c *Controller) create(ctx context.Context, wanted creation) (*api.Volume, 
 		return nil, fmt.Errorf("volume `%s` is %s", volume.Name, volume.State)
 	}
 	return volume, nil
+}
+
+// findCreated returns nil if no earlier call has requested the volume. A copy that is queued behind other work on its
+// source does not exist yet, and must not be requested again.
+func (c *Controller) findCreated(ctx context.Context, name, sourceID string) (*api.Volume, error) {
+	ref := hearth.Ref{Project: c.Session.Project, ID: name}
+	volume, err := c.Session.FindVolume(ctx, ref)
+	if volume != nil || err != nil || sourceID == "" {
+		return volume, err
+	}
+	if err := c.awaitOpenOperations(ctx, ref.Project, name, "create_volume"); err != nil {
+		return nil, err
+	}
+	return c.Session.FindVolume(ctx, ref)
 }
 
 func (c *Controller) startCreation(ctx context.Context, wanted creation, request api.VolumeCreate) (*api.Volume, error) {
@@ -80,9 +94,8 @@ func (c *Controller) startCreation(ctx context.Context, wanted creation, request
 	}
 	volume, err := c.Session.CreateVolume(ctx, c.Session.Project, request)
 	if err != nil {
-		return nil, err
+		return nil, refusalOf(err)
 	}
-	// A copy can be queued behind other work on its source. The volume then exists only once the operation has begun.
 	if err := c.Session.Wait(ctx, c.Session.Project, volume.Operation); err != nil {
 		return nil, err
 	}
@@ -124,7 +137,7 @@ func (c *Controller) delete(ctx context.Context, id string) error {
 	}
 	if volume.State != "deleting" {
 		if volume, err = c.Session.DeleteVolume(ctx, volume.ProjectID, volume.ID); err != nil {
-			return err
+			return refusalOf(err)
 		}
 	}
 	return c.Session.Wait(ctx, volume.ProjectID, volume.Operation)

@@ -108,19 +108,24 @@ func applyParameters(parameters map[string]string, volume *api.VolumeCreate) err
 	return nil
 }
 
-// statusOf converts an error of Hearth. For Kubernetes, Unavailable means that the call may have taken effect and must be
-// repeated; the other codes mean that it has not.
-func statusOf(err error) error {
-	if _, isStatus := status.FromError(err); isStatus {
-		return err
-	}
+// refusalOf converts the error of a request for a change. Its codes tell Kubernetes that nothing has happened.
+func refusalOf(err error) error {
 	code, isRefusal := map[string]codes.Code{
 		"invalid_argument":    codes.InvalidArgument,
 		"failed_precondition": codes.FailedPrecondition,
 		"resource_exhausted":  codes.ResourceExhausted,
 	}[api.Kind(err)]
 	if !isRefusal {
-		code = codes.Unavailable
+		return err
 	}
 	return status.Error(code, err.Error())
+}
+
+// statusOf gives every other error the code Unavailable. Kubernetes then assumes that the call may have taken effect,
+// and repeats or undoes it.
+func statusOf(err error) error {
+	if _, isStatus := status.FromError(err); isStatus {
+		return err
+	}
+	return status.Error(codes.Unavailable, err.Error())
 }

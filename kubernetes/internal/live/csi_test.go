@@ -98,6 +98,14 @@ func TestEveryVolumeCallSurvivesCrashes(t *testing.T) {
 	if now := volume(); now.Class == "local" && *now.Node != *second.Node {
 		t.Fatalf("the volume is on %s, so its attachment is still queued", *now.Node)
 	}
+
+	// A copy is requested while the volume moves back, so it is queued. No repetition may queue another.
+	crashAt(t, func(request *http.Request) bool { return strings.HasSuffix(request.URL.Path, "/attach") }, publish(id, first))
+	clone := createVolume(t, "clone", &spec.VolumeContentSource{Type: &spec.VolumeContentSource_Volume{Volume: &spec.VolumeContentSource_VolumeSource{VolumeId: id}}})
+	if creations := must(admin.ListOperations(t.Context(), project, api.WithFieldSelector("kind=create_volume"))); len(creations.Items) != 4 {
+		t.Fatalf("%+v", creations)
+	}
+	withCrashes(t, deleteVolume(clone))
 	withCrashes(t, publish(id, first))
 	expectHolder("first")
 	withCrashes(t, unpublish(id, first))
@@ -106,7 +114,7 @@ func TestEveryVolumeCallSurvivesCrashes(t *testing.T) {
 	withCrashes(t, deleteVolume(restored))
 	withCrashes(t, deleteVolume(id))
 	must(admin.CreateVolume(t.Context(), project, api.VolumeCreate{Name: "foreign", SizeBytes: api.Ptr[int64](1 << 20)}))
-	if deleteVolume(project+"/foreign")(t.Context(), ownSession(t)) == nil {
+	if deleteVolume("foreign")(t.Context(), ownSession(t)) == nil {
 		t.Error("a volume without the cluster's label was deleted")
 	}
 	if volumes := must(admin.AllVolumes(t.Context(), project)); len(volumes) != 1 {

@@ -1,6 +1,9 @@
 package api
 
-import "context"
+import (
+	"context"
+	"strings"
+)
 
 const maxPageSize = 1000
 
@@ -90,9 +93,9 @@ func (c *Client) AllLoadBalancers(ctx context.Context, project string) ([]LoadBa
 		func(page *LoadBalancerList) ([]LoadBalancer, *string) { return page.Items, page.NextPageToken })
 }
 
-// OpenVolumeOperations returns the queued and running operations on the volume with this name.
-func (c *Client) OpenVolumeOperations(ctx context.Context, project, volume string) ([]Operation, error) {
-	selector := WithFieldSelector("state in (pending,running),volume=" + volume)
+// OpenVolumeOperations returns the queued and running operations of these kinds on the volume with this name.
+func (c *Client) OpenVolumeOperations(ctx context.Context, project, volume string, kinds ...string) ([]Operation, error) {
+	selector := WithFieldSelector("state in (pending,running),volume=" + volume + ",kind in (" + strings.Join(kinds, ",") + ")")
 	return all(func(token Param) (*OperationList, error) { return c.ListOperations(ctx, project, selector, token) },
 		func(page *OperationList) ([]Operation, *string) { return page.Items, page.NextPageToken })
 }
