@@ -6,7 +6,7 @@
 //!
 //! `run_with_crashes` runs a command while a service exits at a *fail point*, a named place in its code.
 //!
-//! Covers: plasmavmc-agent::ceph, plasmavmc-hypervisor::rbd
+//! Covers: plasmavmc-agent::ceph, plasmavmc-hypervisor::rbd, kubernetes/
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -19,6 +19,7 @@ use hearth_tests::{Cmd, Platform, Requirement, is_running, root, send_signal, wa
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
+use super::kubernetes;
 use super::volumes::run_with_crashes;
 
 const NEEDS: [Requirement; 3] = [
@@ -570,5 +571,19 @@ fn the_disks_of_a_stopped_vm_move_to_ceph_and_back() -> Result<()> {
             })?;
         }
         Ok(())
+    })
+}
+
+#[test]
+fn the_csi_driver_works_on_ceph_volumes() -> Result<()> {
+    if test_env::requires_full("a real Ceph cluster") {
+        return Ok(());
+    }
+    let scratch = tempfile::tempdir()?;
+    let Some(live_tests) = kubernetes::build_live_tests(scratch.path())? else {
+        return Ok(());
+    };
+    scenario(2, |fixture| {
+        kubernetes::run_live_tests(&live_tests, fixture.platform, "rbd")
     })
 }

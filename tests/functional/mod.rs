@@ -23,6 +23,7 @@ mod health;
 mod host;
 mod images;
 mod install;
+mod kubernetes;
 mod kvm;
 mod lan;
 pub(crate) mod life_cycle;

@@ -13,7 +13,7 @@ const NO_SUITE: &str = "";
 
 /// Returns the path of the tiny guest image, building it if necessary.
 pub fn tiny_image() -> Result<PathBuf> {
-    build_cached("tiny", NO_SUITE)
+    build_cached("tiny", NO_SUITE, &[])
 }
 
 /// Returns a path of the tiny image beside which `hearth up` finds the kernel images. Other tests save the time of
@@ -78,22 +78,29 @@ pub(crate) fn image_cache_dir() -> Result<PathBuf> {
 /// Returns the path of a cloud image of the given Debian suite. Building it requires root and takes a few
 /// minutes.
 pub fn cloud_image(suite: &str) -> Result<PathBuf> {
-    build_cached("cloud", suite)
+    cloud_image_with(suite, &[])
+}
+
+/// Like [`cloud_image`], with further Debian packages.
+pub fn cloud_image_with(suite: &str, packages: &[&str]) -> Result<PathBuf> {
+    build_cached("cloud", suite, packages)
 }
 
 /// Returns the path of an ISO that installs a small system under UEFI.
 pub fn installer_image() -> Result<PathBuf> {
-    build_cached("installer", NO_SUITE)
+    build_cached("installer", NO_SUITE, &[])
 }
 
 /// Returns the image that `images/NAME/build.sh` produces, building it if necessary. It is cached in the
 /// target directory under a hash of its sources, including its package list.
-fn build_cached(name: &str, suite: &str) -> Result<PathBuf> {
+fn build_cached(name: &str, suite: &str, packages: &[&str]) -> Result<PathBuf> {
     // Hash every source file, and then the sorted list of those hashes.
+    let packages = packages.join(" ");
     let sources_hash = Cmd::new("sh")
         .words("-c")
         .arg(format!(
-            "find images/{name} images/debian.sh -type f | LC_ALL=C sort | xargs sha256sum | sha256sum | cut -c1-16"
+            "{{ find images/{name} images/debian.sh -type f | LC_ALL=C sort | xargs sha256sum; printf '{packages}'; }} \
+             | sha256sum | cut -c1-16"
         ))
         .dir(&root())
         .ok()?;
@@ -106,7 +113,9 @@ fn build_cached(name: &str, suite: &str) -> Result<PathBuf> {
     let _lock = lock(&file)?;
     if !file.is_file() {
         // The script writes to a temporary name and then renames, so a killed build leaves no partial image.
-        let mut build = Cmd::new(root().join(format!("images/{name}/build.sh"))).arg(&file);
+        let mut build = Cmd::new(root().join(format!("images/{name}/build.sh")))
+            .arg(&file)
+            .words(&packages);
         if name == "tiny" {
             build = build.arg("--kernel-images").arg(file.with_extension("kernels"));
         }

@@ -42,8 +42,9 @@ pub mod workload;
 
 pub use cmd::{Cmd, Output};
 pub use image::{
-    cloud_image, idle_image, installer_image, light_image, metal_image, metal_image_for_servers,
-    metal_image_for_updates, metal_image_with_guests, tiny_image, tiny_image_with_kernels,
+    cloud_image, cloud_image_with, idle_image, installer_image, light_image, metal_image,
+    metal_image_for_servers, metal_image_for_updates, metal_image_with_guests, tiny_image,
+    tiny_image_with_kernels,
 };
 pub use platform::Platform;
 pub use retry::retry_transient;

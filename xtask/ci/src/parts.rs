@@ -130,6 +130,7 @@ pub(crate) static PARTS: &[Part] = &[
     scenarios("disasters", &["functional::disasters", "functional::restore"]),
     scenarios("machines", &["functional::machines", "functional::stores", "functional::health"]),
     scenarios("ceph", &["functional::ceph"]),
+    scenarios("kubernetes", &["functional::kubernetes"]),
     scenarios("storage", &[
         "functional::backups", "functional::backup_files", "functional::backup_options", "functional::snapshots",
         "functional::volume_contents",
