@@ -39,7 +39,7 @@ func (l *identityLink) locate(id string) error {
 func (l *identityLink) id() *string { return ptr(l.Subject + "," + l.Provider + "," + l.Sub) }
 
 func (l *identityLink) create(ctx context.Context, s *session) error {
-	if err := s.CreateLink(ctx, api.Link{Subject: l.Subject, Provider: l.Provider, Sub: l.Sub}); err != nil {
+	if err := s.forCredentials().CreateLink(ctx, api.Link{Subject: l.Subject, Provider: l.Provider, Sub: l.Sub}); err != nil {
 		return err
 	}
 	l.ID = l.id()

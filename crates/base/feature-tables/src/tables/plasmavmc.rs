@@ -374,6 +374,13 @@ pub(super) const TABLE: &[Feature] = &[
         ],
     },
     Feature {
+        id: "guest-api-access",
+        level: FeatureLevel::PREVIOUS,
+        summary: "guests reach the API on their own node",
+        note: "Their egress rules apply, as for the API of other nodes.",
+        stored: &["plasmavmc-agent::AgentConfig.api_address"],
+    },
+    Feature {
         id: "node-scrubs",
         level: FeatureLevel::PREVIOUS,
         summary: "scrubs of disks, replicas and cached images",
