@@ -111,6 +111,9 @@ fn kubernetes_runs_pods_with_volumes_and_load_balancers() -> Result<()> {
     build_images(downloads.path())?;
 
     Lan::scenario("", |lan| {
+        // Stopped VMs keep their vCPUs, and the simulated nodes are a hundred of them.
+        lan.control
+            .hearth_ok("node config set plasmavmc.vcpu_percent 10000 --restart")?;
         let key = lan.json("iam api-key create scenario")?;
         for step in STEPS {
             println!("{step}");

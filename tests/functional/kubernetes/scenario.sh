@@ -178,15 +178,23 @@ delete_workloads() {
   is 0 count load-balancer
 }
 
+# Puts one of Hearth's programs from its image into usr/local/bin of the downloads.
+unpack() {
+  local image=$DOWNLOADS/$1-0.0.0-dev-linux-amd64.oci.tar
+  tar -xOf "$image" "$(tar -xOf "$image" manifest.json | jq -r '.[0].Layers[0]')" | tar -xz -C "$DOWNLOADS" "./usr/local/bin/$1"
+}
+
 run_csi_sanity() {
+  unpack hearth-csi
   # shellcheck disable=SC2016
   in_project vm exec control --timeout 1800 -- sh -ec '
     export HEARTH_URL=$1 HEARTH_CA_CERTIFICATE=$2 HEARTH_PROJECT=k8s HEARTH_CLUSTER_NAME=sanity HEARTH_SERVICE_ACCOUNT=k8s/controllers
-    cp "$(find /var/lib/containerd -type f -name hearth-csi | head -n 1)" /usr/local/bin
+    curl -fsS -o /usr/local/bin/hearth-csi "$3"
+    chmod +x /usr/local/bin/hearth-csi
     hearth-csi --controller --node --socket /run/sanity.sock >/var/log/sanity.log 2>&1 &
     trap "kill $!" EXIT
     csi-sanity --csi.endpoint /run/sanity.sock --csi.testvolumesize 67108864 --csi.testvolumeexpandsize 134217728 --ginkgo.no-color
-  ' sh "$HEARTH_URL" "$(cat "$HEARTH_CA_FILE")" | tee sanity.log | tail -n 4
+  ' sh "$HEARTH_URL" "$(cat "$HEARTH_CA_FILE")" "http://$HOST:8000/usr/local/bin/hearth-csi" | tee sanity.log | tail -n 4
   is 0 count volume
 }
 
@@ -202,7 +210,7 @@ requests_in() { # seconds
 # The nodes are stopped VMs without a kubelet. That is the worst case: Kubernetes asks about each of them every 5 s. The
 # controller runs on this host, with an API key.
 simulate_nodes() {
-  local image=$DOWNLOADS/hearth-cloud-controller-0.0.0-dev-linux-amd64.oci.tar number per_minute
+  local number per_minute
   in_project vm stop control --force >/dev/null
   in_project vm stop worker1 --force >/dev/null
   helm uninstall hearth --namespace kube-system >/dev/null
@@ -213,8 +221,8 @@ simulate_nodes() {
       \"spec\": {\"taints\": [{\"key\": \"node.cloudprovider.kubernetes.io/uninitialized\", \"effect\": \"NoSchedule\"}]}}"
   done | kubectl create -f - >/dev/null
 
-  tar -xOf "$image" "$(tar -xOf "$image" manifest.json | jq -r '.[0].Layers[0]')" | tar -xz ./usr/local/bin
-  HEARTH_PROJECT=k8s HEARTH_CLUSTER_NAME=k8s HEARTH_POD_RANGE=10.244.0.0/16 start usr/local/bin/hearth-cloud-controller \
+  unpack hearth-cloud-controller
+  HEARTH_PROJECT=k8s HEARTH_CLUSTER_NAME=k8s HEARTH_POD_RANGE=10.244.0.0/16 start "$DOWNLOADS/usr/local/bin/hearth-cloud-controller" \
     --kubeconfig "$KUBECONFIG" --secure-port 0 --webhook-secure-port 0 --leader-elect=false -v 3
   eventually 900 is $((SIMULATED_NODES + 2)) routed_nodes
   per_minute=$(requests_in 60)
