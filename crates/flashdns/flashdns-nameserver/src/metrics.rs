@@ -186,6 +186,8 @@ pub struct Metrics {
     pub(crate) xdp_frames: Counter,
     /// Rate-limited UDP replies, by action.
     pub(crate) limited: Family<LimitLabels, Counter>,
+    /// Denials that an overloaded listener has not sent.
+    pub(crate) shed: Counter,
     /// UDP queries with a valid cookie or TSIG signature.
     pub(crate) cookies_good: Counter,
     /// Zone transfer requests, by key and outcome.
@@ -295,6 +297,11 @@ impl Metrics {
             "flashdns_limited",
             "Rate-limited UDP responses, by action",
             self.limited.clone(),
+        );
+        registry.register(
+            "flashdns_shed",
+            "Denials of a flooded zone that were not sent, because the socket was overloaded",
+            self.shed.clone(),
         );
         registry.register(
             "flashdns_cookies_good",

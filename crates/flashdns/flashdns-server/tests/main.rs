@@ -11,6 +11,7 @@ mod files;
 mod forward;
 mod guests;
 mod idle;
+mod overload;
 mod powerdns;
 mod powerdns_ids;
 mod primaries;

@@ -15,15 +15,19 @@ use nix::{
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
 
-/// Large enough for a burst of a few thousand queries.
-const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
+/// The kernel doubles this, which makes room for about 10 000 queries while the listener is not scheduled. Only
+/// queued queries use memory.
+const RECEIVE_BUFFER_BYTES: usize = 4 << 20;
 const BACKLOG: i32 = 1024;
 
 /// Binds one of several UDP sockets that share a port (`SO_REUSEPORT`).
 pub fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
     socket.set_reuse_port(true)?;
-    socket.set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
+    // Without `CAP_NET_ADMIN`, `net.core.rmem_max` limits the size.
+    if setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES).is_err() {
+        socket.set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
+    }
     // A wildcard socket needs each datagram's destination address, so that it can reply from that address.
     let is_wildcard = address.ip().is_unspecified();
     if address.is_ipv6() {

@@ -17,6 +17,7 @@ use crate::{
     listener::{
         datagram::ReplySocket,
         queries::{self, Answerer, QueryResult},
+        shedding::DenialBudget,
         signing_queue::Lane,
     },
     metrics::LimitLabels,
@@ -29,6 +30,8 @@ pub(super) struct DatagramHandler<'a> {
     pub(super) shared: &'a ServerContext,
     pub(super) socket: &'a ReplySocket,
     pub(super) answerer: &'a Answerer<'a>,
+    /// Set while the listener is overloaded.
+    pub(super) denial_budget: Option<&'a DenialBudget>,
 }
 
 /// How far a query has been handled.
@@ -92,6 +95,11 @@ impl DatagramHandler<'_> {
             Progress::Answered(result) => result,
             Progress::Forwarded { is_ready } => return is_ready,
         };
+        if self.should_shed(query, &result) {
+            self.count(&result);
+            shared.metrics.shed.inc();
+            return false;
+        }
         let verdict = self.check_rate_limit(client, query, &result);
         if verdict == Verdict::Send && result.answer.lacks_signatures {
             if self.queue_for_signing(client, query, &result) {
@@ -149,6 +157,12 @@ impl DatagramHandler<'_> {
         Progress::Answered(result)
     }
 
+    fn should_shed(&self, query: &[u8], result: &QueryResult) -> bool {
+        let answer = &result.answer;
+        self.denial_budget
+            .is_some_and(|budget| answer.denies_name && !budget.admit(answer.zone(query)))
+    }
+
     fn count(&self, result: &QueryResult) {
         self.shared
             .metrics
@@ -172,6 +186,7 @@ impl DatagramHandler<'_> {
                     shared,
                     socket: &socket,
                     answerer: &Answerer::signing(shared),
+                    denial_budget: None,
                 };
                 handler.answer_and_send(&client, &query);
             })

@@ -10,6 +10,7 @@ pub mod deferred;
 pub mod doh;
 pub(crate) mod queries;
 pub mod rate_limit;
+mod shedding;
 pub mod signing;
 pub mod signing_queue;
 pub mod tcp;

@@ -26,6 +26,7 @@ use crate::{
         datagram::{BATCH_SIZE, Inbox, Outbox, ReplySocket},
         datagram_handler::DatagramHandler,
         queries::Answerer,
+        shedding::DenialBudget,
     },
 };
 
@@ -106,6 +107,11 @@ fn serve(socket: &Arc<UdpSocket>, shared: &ServerContext, stop: &AtomicBool) -> 
 
         let is_full = inbox.len() == BATCH_SIZE;
         shared.backlogs.record_batch(is_full);
+        let denial_budget = if is_full {
+            DenialBudget::if_overloaded(socket)
+        } else {
+            None
+        };
 
         let mut answerer = Answerer::new(shared);
         answerer.prefetch(inbox.iter().map(|(datagram, ..)| datagram));
@@ -116,6 +122,7 @@ fn serve(socket: &Arc<UdpSocket>, shared: &ServerContext, stop: &AtomicBool) -> 
                 shared,
                 socket: &reply_socket,
                 answerer: &answerer,
+                denial_budget: denial_budget.as_ref(),
             };
             outbox.add(peer, local, |reply| handler.reply(peer, datagram, reply));
         }

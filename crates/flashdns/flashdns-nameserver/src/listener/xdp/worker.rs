@@ -129,6 +129,7 @@ impl QueueServer {
                 shared,
                 socket,
                 answerer: &answerer,
+                denial_budget: None,
             };
             let peer = with_scope(query.source.address, self.interface_index);
             if !handler.reply(peer, query.payload, &mut self.reply) {
