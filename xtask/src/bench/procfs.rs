@@ -39,6 +39,12 @@ pub(super) fn process_cpu_time(pid: u32) -> Result<Duration> {
     ticks_to_duration(tick_counts.sum())
 }
 
+/// Returns the CPU time of a process without its children, in nanoseconds instead of clock ticks.
+pub(super) fn precise_cpu_time(pid: u32) -> Result<Duration> {
+    let clock = nix::time::clock_getcpuclockid(nix::unistd::Pid::from_raw(pid.cast_signed()))?;
+    Ok(clock.now()?.into())
+}
+
 /// Returns the CPU time of the process's running threads whose name contains `name`.
 pub(super) fn threads_cpu_time(pid: u32, name: &str) -> Result<Duration> {
     let mut ticks = 0.0;

@@ -15,12 +15,18 @@ use super::{
     servers::scattered_index,
     veth::{Load, VethPair, server_address, server_interface},
 };
-use crate::bench::{args::BenchArgs, measurement::median};
+use crate::bench::{
+    args::BenchArgs,
+    measurement::{median, percentile},
+};
 
 // The numbers of the veth pairs.
 pub(super) const SOCKETS: u8 = 1;
 const FLASHDNS_XDP: u8 = 2;
 const KNOT_XDP: u8 = 3;
+
+/// The servers take turns this often, because the speed of a shared host changes from second to second.
+const TURNS_PER_SECOND: u32 = 4;
 
 const KNOT_XDP_PORT: u16 = 5302;
 const NOERROR: u8 = 0;
@@ -121,12 +127,12 @@ impl UdpPaths {
                     port: server.port,
                     queries: &queries,
                     expected_rcode,
-                    duration: Duration::from_secs(args.seconds()),
+                    duration: Duration::from_secs(1) / TURNS_PER_SECOND,
                 };
                 pair.measure(&self.sysfs, &load).context(label)
             };
             let mut rounds = Vec::new();
-            for _ in 0..args.rounds() {
+            for _ in 0..args.rounds() as u64 * args.seconds() * u64::from(TURNS_PER_SECOND) {
                 let knot_xdp_rate = match &knot_xdp {
                     Some(process) if zone == UNSIGNED_ZONE => {
                         measure(&mut self.knot_xdp, process.server(KNOT_XDP_PORT))?
@@ -160,10 +166,17 @@ fn print_row(label: &str, rounds: &[[f64; 4]]) {
         format!("{knot_xdp:.0}")
     };
     println!(
-        "| {label} | {knot:.0} | {sockets:.0} | {:.2} | {xdp:.0} | {:.2} | {knot_xdp} |",
-        sockets / knot,
-        xdp / knot
+        "| {label} | {knot:.0} | {sockets:.0} | {} | {xdp:.0} | {} | {knot_xdp} |",
+        ratio_to_knot(rounds, 1),
+        ratio_to_knot(rounds, 2)
     );
+}
+
+/// Formats the median and the quartiles of the ratios within each round.
+fn ratio_to_knot(rounds: &[[f64; 4]], column: usize) -> String {
+    let ratios: Vec<f64> = rounds.iter().map(|round| round[column] / round[0]).collect();
+    let [low, middle, high] = [25, 50, 75].map(|percent| percentile(&ratios, percent));
+    format!("{middle:.2} ({low:.2} to {high:.2})")
 }
 
 /// Starts a second Knot with the unsigned zone in XDP mode. Returns `None` if the kernel refuses its program.

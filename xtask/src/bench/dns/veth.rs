@@ -20,7 +20,7 @@ use flashdns_xdp::{
 use hearth_tests::Cmd;
 use nix::net::if_::if_nametoindex;
 
-use crate::bench::procfs::process_cpu_time;
+use crate::bench::procfs::precise_cpu_time;
 
 const SERVER_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
 const GENERATOR_MAC: [u8; 6] = [2, 0, 0, 0, 0, 2];
@@ -34,6 +34,8 @@ pub(super) struct VethPair {
     number: u8,
     _filter: Filter,
     queue: Queue,
+    /// Where the next measurement continues in the list of queries.
+    sent: usize,
 }
 
 /// Returns the name of the server's end of a pair.
@@ -102,6 +104,7 @@ impl VethPair {
             number,
             _filter: filter,
             queue,
+            sent: 0,
         })
     }
 
@@ -111,7 +114,7 @@ impl VethPair {
         let receive_thread = pin_receive_thread(sysfs, &server_interface(self.number), 0)?;
         pin_receive_thread(sysfs, &format!("gen{}", self.number), 1)?;
         let cpu_time =
-            || Ok::<_, anyhow::Error>(process_cpu_time(load.pid)? + process_cpu_time(receive_thread)?);
+            || Ok::<_, anyhow::Error>(precise_cpu_time(load.pid)? + precise_cpu_time(receive_thread)?);
         let before = cpu_time()?;
         let responses = self.generate(load)?;
         ensure!(responses > 0, "no response");
@@ -125,7 +128,7 @@ impl VethPair {
         };
         let end = Instant::now() + load.duration;
         let mut last_response = Instant::now();
-        let mut sent = 0_usize;
+        let mut sent = self.sent;
         let mut outstanding = 0_usize;
         let mut responses = 0;
         while Instant::now() < end || outstanding > 0 {
@@ -167,6 +170,7 @@ impl VethPair {
                 self.queue.wait(Duration::from_millis(1))?;
             }
         }
+        self.sent = sent;
         Ok(responses)
     }
 }
