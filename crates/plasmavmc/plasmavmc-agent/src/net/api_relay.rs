@@ -8,13 +8,13 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use futures::stream::{FuturesUnordered, StreamExt};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::{TcpListener, TcpStream};
 
-/// Maximum number of connections of one guest port. Further ones wait in the listen backlog.
+use super::connections;
+
+/// Maximum number of connections of one guest port.
 const MAX_CONNECTIONS: usize = 32;
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Idle time after which the guest is probed, so that connections from before its reset free their places.
 const KEEPALIVE_IDLE_TIME: Duration = Duration::from_secs(60);
 
@@ -37,21 +37,10 @@ impl ApiRedirect {
 }
 
 pub(super) async fn serve(listener: TcpListener, api_address: SocketAddr) -> io::Result<()> {
-    let mut connections = FuturesUnordered::new();
-    loop {
-        tokio::select! {
-            accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
-                Ok((guest, _)) => connections.push(relay(guest, api_address)),
-                Err(error) => {
-                    tracing::debug!(%error, "cannot accept a guest's API connection");
-                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                }
-            },
-            Some(ended) = connections.next() => if let Err(error) = ended {
-                tracing::debug!(%error, "a guest's API connection broke");
-            },
-        }
-    }
+    connections::serve("API", listener, MAX_CONNECTIONS, |guest, _| {
+        relay(guest, api_address)
+    })
+    .await
 }
 
 async fn relay(mut guest: TcpStream, api_address: SocketAddr) -> io::Result<()> {

@@ -15,6 +15,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
+use super::connections::{self, RETRY_DELAY};
 use super::guest::Guest;
 use super::layout::SHARED_NETWORK;
 use super::resolvers::Resolvers;
@@ -27,8 +28,6 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_QUERY_BYTES: usize = 4096;
 /// The response code of success (RFC 1035, section 4.1.1).
 const NOERROR: u8 = 0;
-/// Pause after a socket error, so that a persistent error does not cause a busy loop.
-const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The resolvers for a guest's queries, and the details that identify the guest to them.
 #[derive(Debug, Clone)]
@@ -172,26 +171,13 @@ async fn relay_connection(mut guest: TcpStream, relay: &Relay, header: Vec<u8>) 
 
 /// Relays TCP until dropped.
 pub(super) async fn serve_tcp(listener: TcpListener, relay: Relay) -> io::Result<()> {
-    let mut in_flight = FuturesUnordered::new();
-    loop {
-        tokio::select! {
-            accepted = listener.accept(), if in_flight.len() < MAX_CONNECTIONS => match accepted {
-                Ok((guest, from)) => {
-                    let over_tcp = true;
-                    let header = relay.header(from, relay.network, over_tcp);
-                    let relayed = relay_connection(guest, &relay, header);
-                    in_flight.push(tokio::time::timeout(CONNECTION_TIMEOUT, relayed));
-                }
-                Err(error) => {
-                    tracing::debug!(%error, "DNS accept");
-                    tokio::time::sleep(RETRY_DELAY).await;
-                }
-            },
-            Some(ended) = in_flight.next() => if let Ok(Err(error)) = ended {
-                tracing::debug!(%error, "a DNS connection broke");
-            },
-        }
-    }
+    let relay = &relay;
+    connections::serve("DNS", listener, MAX_CONNECTIONS, |guest, from| async move {
+        let over_tcp = true;
+        let header = relay.header(from, relay.network, over_tcp);
+        tokio::time::timeout(CONNECTION_TIMEOUT, relay_connection(guest, relay, header)).await?
+    })
+    .await
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ mod allowed;
 mod api_relay;
 mod async_socket;
 mod bridged;
+mod connections;
 mod dhcp;
 mod dns;
 mod dump;
