@@ -77,6 +77,8 @@ fn describe_node_failure(vm: &VmDetails) -> &'static str {
         "wait for the node"
     } else if vm.boot_volume.is_some() {
         "restart on another node, with its disk"
+    } else if vm.replication.is_some() {
+        "restart on another node, from its replica"
     } else {
         "restart on another node, from its image"
     }
