@@ -101,6 +101,14 @@ func TestAReadOnlyDiskIsNotFormatted(t *testing.T) {
 	}
 }
 
+func TestAVolumeThatIsNotStagedIsNotPublished(t *testing.T) {
+	target := filepath.Join(t.TempDir(), "pod")
+	err := Bind("/dev/vdb", t.TempDir(), target, false)
+	if _, statErr := os.Stat(target); !errors.Is(err, ErrNotMounted) || statErr == nil {
+		t.Errorf("the pod would write to the node's disk: %v", err)
+	}
+}
+
 func TestADiskIsFoundByItsWholeSerialNumber(t *testing.T) {
 	sysBlock := fstest.MapFS{
 		"vda/serial":          {Data: []byte("abc-longer")},

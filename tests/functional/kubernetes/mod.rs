@@ -12,8 +12,14 @@ use hearth_tests::{Cmd, Platform, cloud_image_with, program, root};
 
 use super::terraform::tofu;
 
-/// What the example's `install.sh` takes from Debian.
-const NODE_PACKAGES: [&str; 4] = ["containerd", "containernetworking-plugins", "curl", "iptables"];
+/// What the example's `install.sh` takes from Debian, and `pkill`.
+const NODE_PACKAGES: [&str; 5] = [
+    "containerd",
+    "containernetworking-plugins",
+    "curl",
+    "iptables",
+    "procps",
+];
 /// The functions of `scenario.sh`, in order.
 const STEPS: [&str; 8] = [
     "start_control_plane",
@@ -27,11 +33,7 @@ const STEPS: [&str; 8] = [
 ];
 
 fn go(words: &str) -> Cmd {
-    Cmd::new("go")
-        .words(words)
-        .dir(&root().join("kubernetes"))
-        .env("GOGC", "400")
-        .timeout_s(1100)
+    tofu::go(words).dir(&root().join("kubernetes"))
 }
 
 /// Builds the Go tests that need a cluster, or returns `None` if they must be skipped. Needs the host's network.

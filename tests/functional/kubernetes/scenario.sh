@@ -159,6 +159,9 @@ use_volumes_and_load_balancer() {
   eventually 300 is true field volumesnapshot/monday .status.readyToUse
   claim restored 512Mi '{"dataSource": {"apiGroup": "snapshot.storage.k8s.io", "kind": "VolumeSnapshot", "name": "monday"}}'
   claim clone 256Mi '{"dataSource": {"kind": "PersistentVolumeClaim", "name": "data"}}'
+  apply <<<'{"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "xfs"}, "provisioner": "csi.hearth.internal",
+    "parameters": {"csi.storage.k8s.io/fstype": "xfs"}}'
+  claim xfs 320Mi '{"storageClassName": "xfs"}'
   claim block 16Mi '{"volumeMode": "Block"}'
   eventually 300 is Bound field pvc/clone .status.phase
   kubectl get pvc,volumesnapshot,service
@@ -166,13 +169,16 @@ use_volumes_and_load_balancer() {
   is node01 machine_of data
   kubectl delete pod web >/dev/null
   pod reader worker1 "for claim in data clone restored; do [ \$(cat /\$claim/note) = hello ]; done; $(has_mib /restored 400)
-    echo raw | dd of=/block conv=fsync; [ \$(head -c 3 /block) = raw ]" data clone restored block
+    echo raw | dd of=/block conv=fsync; [ \$(head -c 3 /block) = raw ]
+    busybox grep ' /xfs xfs ' /proc/mounts; echo new >/xfs/note" data clone restored block xfs
+  # The node plugin dies while it works on the first of these volumes.
+  in_project vm exec worker1 --timeout 900 -- sh -c 'until grep -q csi.hearth.internal /proc/mounts; do sleep 1; done; pkill -KILL -x hearth-csi'
   eventually 900 is Succeeded field pod/reader .status.phase
   is node02 machine_of data
 }
 
 delete_workloads() {
-  kubectl delete pod/reader service/web volumesnapshot/monday pvc/{data,restored,clone,block} --timeout 900s >/dev/null
+  kubectl delete pod/reader service/web volumesnapshot/monday pvc/{data,restored,clone,block,xfs} --timeout 900s >/dev/null
   eventually 600 is '' kubectl get pv,volumeattachment,volumesnapshotcontent -o name
   is 0 count volume
   is 0 count load-balancer
@@ -199,7 +205,13 @@ run_csi_sanity() {
 }
 
 routed_nodes() { kubectl get nodes -o json | jq '[.items[].status.conditions[]? | select(.reason == "RouteCreated")] | length'; }
+allowed_ranges() { in_project -o json vm list | jq -c '[.[] | [.name, .nics[0].allowed_addresses[].address]] | sort'; }
 requests() { grep -c 'Hearth request' hearth-cloud-controller.log; }
+has_made_requests() { (($(requests) >= $1)); }
+start_cloud_controller() {
+  HEARTH_PROJECT=k8s HEARTH_CLUSTER_NAME=k8s HEARTH_POD_RANGE=10.244.0.0/16 start "$DOWNLOADS/usr/local/bin/hearth-cloud-controller" \
+    --kubeconfig "$KUBECONFIG" --secure-port 0 --webhook-secure-port 0 --leader-elect=false -v 3
+}
 requests_in() { # seconds
   local before
   before=$(requests)
@@ -222,9 +234,15 @@ simulate_nodes() {
   done | kubectl create -f - >/dev/null
 
   unpack hearth-cloud-controller
-  HEARTH_PROJECT=k8s HEARTH_CLUSTER_NAME=k8s HEARTH_POD_RANGE=10.244.0.0/16 start "$DOWNLOADS/usr/local/bin/hearth-cloud-controller" \
-    --kubeconfig "$KUBECONFIG" --secure-port 0 --webhook-secure-port 0 --leader-elect=false -v 3
+  # It is killed three times, at different points of its work on the new nodes.
+  for number in 1 3 5; do
+    start_cloud_controller
+    eventually 600 has_made_requests "$number"
+    kill -KILL $!
+  done
+  start_cloud_controller
   eventually 900 is $((SIMULATED_NODES + 2)) routed_nodes
+  is "$(kubectl get nodes -o json | jq -c '[.items[] | [.metadata.name, .spec.podCIDR]] | sort')" allowed_ranges
   per_minute=$(requests_in 60)
   echo "an idle controller of $((SIMULATED_NODES + 2)) nodes made $per_minute requests in a minute"
   ((per_minute <= 4))

@@ -54,7 +54,7 @@ fn provider_directory(mirror: &Path) -> Result<PathBuf> {
     Ok(entry?.path())
 }
 
-pub(super) fn go(words: &str) -> Cmd {
+pub(crate) fn go(words: &str) -> Cmd {
     Cmd::new("go")
         .words(words)
         .dir(&root().join("terraform"))
