@@ -230,7 +230,8 @@ fn show(env: &Env, schedule: &BackupSchedule) -> Result<()> {
         ("target", format_target(schedule)),
         ("copy target", schedule.copy_target.clone().unwrap_or_default()),
         ("schedule", format!("{} (UTC)", schedule.schedule)),
-        ("vms", format_selection(&schedule.selection)),
+        ("enabled", if schedule.enabled { "yes" } else { "no" }.to_owned()),
+        ("selection", format_selection(&schedule.selection)),
         ("excluded volumes", schedule.exclude_volumes.join(",")),
         (
             "keep",
