@@ -139,7 +139,7 @@ async fn create_token(env: &Env, request: &TokenRequest) -> Result<()> {
     }
     print(&join_token.token)?;
     note(format!(
-        "to add {}, run this on the new machine: ./hearth join ADDRESS --token TOKEN",
+        "to add {}, run this on the new machine: hearth join ADDRESS --token TOKEN (`./hearth` in a checkout)",
         join_token.node
     ));
     Ok(())

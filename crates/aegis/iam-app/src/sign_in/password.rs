@@ -26,6 +26,7 @@ use crate::store::{ABSENT_REVISION, Commit};
 /// them apart.
 fn invalid_credentials() -> ApiError {
     ApiError::new(ErrorKind::Unauthenticated, "incorrect username or password")
+        .hint("try again, or ask an administrator to reset the password")
 }
 
 /// The result of comparing a password with the hash that Aegis stores.

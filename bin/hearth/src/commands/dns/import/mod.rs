@@ -119,10 +119,10 @@ fn print_report(env: &Env, report: &ImportReport) -> Result<()> {
     let skipped: usize = report.skipped.iter().map(|note| note.count).sum();
     let applied = if report.dry_run { ", none applied" } else { "" };
     let fields = [
-        ("added", report.added.to_string()),
-        ("changed", report.changed.to_string()),
-        ("removed", report.removed.to_string()),
-        ("unchanged", report.unchanged.to_string()),
+        ("added names", report.added.to_string()),
+        ("changed names", report.changed.to_string()),
+        ("removed names", report.removed.to_string()),
+        ("unchanged names", report.unchanged.to_string()),
         ("skipped", skipped.to_string()),
         ("transactions", format!("{}{applied}", report.transactions)),
     ];
