@@ -31,7 +31,7 @@ stop() {
 }
 
 mkdir layout volume k8s
-tar -C layout -xf "$1"/*.oci.tar
+tar -C layout -xf "$1"/hearth-[0-9]*.oci.tar
 
 ip address add 10.90.0.1/32 dev lo
 cat >kubeadm.yaml <<YAML
