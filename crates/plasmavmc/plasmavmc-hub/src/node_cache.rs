@@ -19,7 +19,7 @@ use hearth_types::{Name, VmId};
 use plasmavmc_core::{Cluster, Decision, NodeVerdict, Pick, Placement, PlacementError, Policy, Resources};
 use plasmavmc_store::background::Cache;
 use plasmavmc_store::db::codec::Record;
-use plasmavmc_store::node::{NodeSnapshot, empty_alloc_record, node_name_from_key};
+use plasmavmc_store::node::{NodeSnapshot, announces_shutdown, empty_alloc_record, node_name_from_key};
 use plasmavmc_store::records::{AllocRecord, NodeRecord};
 use plasmavmc_store::{Store, StoreError, Stored, decode, keys};
 use tokio::sync::watch;
@@ -51,6 +51,7 @@ struct CachedNode {
     alloc: Option<Stored<AllocRecord>>,
     alloc_revision: i64,
     alive: bool,
+    is_stopping: bool,
     session_revision: i64,
     /// Set if the allocation record cannot be decoded. The node's free capacity is then unknown, so nothing
     /// may be placed on it.
@@ -103,6 +104,7 @@ impl CachedNode {
         Some(NodeSnapshot {
             name: name.clone(),
             alive: self.alive,
+            is_stopping: self.alive && self.is_stopping,
             info: self.info.clone()?,
             // A node without claims has no `alloc` key. Chainfire gives a missing key the revision 0.
             alloc: self.alloc.clone().unwrap_or(Stored {
@@ -138,7 +140,10 @@ impl Inner {
                 entry.alloc = decode_or_log(kv);
                 entry.is_alloc_corrupt = entry.alloc.is_none();
             }
-            NodeKeyKind::Session => entry.alive = true,
+            NodeKeyKind::Session => {
+                entry.alive = true;
+                entry.is_stopping = announces_shutdown(kv);
+            }
         }
         self.update_cluster(&name);
     }

@@ -7,7 +7,7 @@ use plasmavmc_client::types::{OperationState, QuotaLimits, VmCreate, Volume, Vol
 use plasmavmc_client::{ClientError, PlasmaClient};
 
 use crate::agent::{SMALL, SimAgent, WITH_VOLUMES};
-use crate::harness::{Cluster, name, wait_until};
+use crate::harness::{Cluster, assert_refused, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 use crate::migration::wait_for_nodes;
 
@@ -578,4 +578,33 @@ async fn check_snapshot_needs_a_source(client: &PlasmaClient, project: &Name) {
         rejection.to_string().contains("a snapshot needs a source volume"),
         "{rejection}"
     );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_is_shutting_down_gets_no_vm_and_no_volume() {
+    let cluster = Cluster::start().await;
+    let (server, client, project) = cluster.start_default_server().await;
+    let _agent = SimAgent::start(&cluster, "node1", vec![server.endpoint()], WITH_VOLUMES).await;
+    wait_for_nodes(&client, 1).await;
+    let session_key = "/plasmavmc/v1/sessions/node1";
+    cluster
+        .store
+        .put(session_key, r#"{"is_stopping": true}"#)
+        .await
+        .unwrap();
+
+    // A new server's cache of the nodes cannot be older than that write.
+    let second = cluster.start_server("second").await;
+    let client = cluster.client_with(&second, cluster.admin_token());
+    let volume = volume_request("data", "local", 8);
+    let vm = VmCreate::new("web", "tiny");
+    assert_refused(client.create_volume(&project, &volume).await, "no reachable node");
+    assert_refused(
+        client.create_vm(&project, &vm, None).await,
+        "no node can take the VM",
+    );
+
+    // The node's next agent publishes a new session.
+    cluster.store.put(session_key, "{}").await.unwrap();
+    client.create_volume(&project, &volume).await.unwrap();
 }

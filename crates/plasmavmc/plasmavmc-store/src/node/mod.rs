@@ -17,6 +17,7 @@ use hearth_types::Name;
 use plasmavmc_client::container;
 use plasmavmc_client::guard;
 use plasmavmc_client::hardware::{HugePages, PINNED_CPUS_FEATURE};
+use plasmavmc_client::startup::Session;
 use plasmavmc_core::{Alloc, Hypervisor, NodeView, PoolState, StorageClass};
 
 use crate::db::codec::{VERSION, listings};
@@ -32,14 +33,21 @@ use crate::{
 pub struct NodeSnapshot {
     pub name: Name,
     pub alive: bool,
+    /// The node has begun to shut down. Its session lasts until its guests have stopped, and then for the lease's time.
+    pub is_stopping: bool,
     pub info: Stored<NodeRecord>,
     pub alloc: Stored<AllocRecord>,
 }
 
 impl NodeSnapshot {
-    /// Whether the node can be assigned work. An unsupported agent counts as alive, but gets no work.
+    /// Whether the node can be assigned work.
     pub fn takes_work(&self) -> bool {
-        self.alive && is_supported_agent(&self.info.value.features)
+        self.alive && !self.is_stopping && !self.has_unsupported_agent()
+    }
+
+    /// An unsupported agent counts as alive, but gets no work.
+    pub fn has_unsupported_agent(&self) -> bool {
+        self.alive && !is_supported_agent(&self.info.value.features)
     }
 
     /// Returns the scheduler's view of the node.
@@ -132,6 +140,11 @@ pub fn unsupported_agent_message(node: &Name) -> String {
     )
 }
 
+/// Whether a session key says that its node is shutting down.
+pub fn announces_shutdown(session: &KeyValue) -> bool {
+    serde_json::from_slice::<Session>(&session.value).is_ok_and(|session| session.is_stopping)
+}
+
 /// Returns the node feature required by a VM with volumes of `class`.
 pub fn volume_feature(class: StorageClass) -> String {
     format!("volumes:{}", class.as_str())
@@ -143,10 +156,6 @@ impl Store {
         let reads = [Op::list(keys::NODES), Op::list(keys::SESSIONS)];
         let outcome = self.txn("reading nodes", Txn::new().then(reads)).await?;
         let [node_kvs, sessions] = listings(&outcome);
-        let alive: BTreeSet<Name> = sessions
-            .iter()
-            .filter_map(|kv| keys::parse_last_segment(&kv.key))
-            .collect();
 
         let mut nodes = Vec::new();
         for kv in node_kvs {
@@ -156,8 +165,10 @@ impl Store {
             let alloc = find_kv(node_kvs, &keys::node_alloc(&name))
                 .map(decode)
                 .transpose()?;
+            let session = find_kv(sessions, &keys::session(&name));
             nodes.push(NodeSnapshot {
-                alive: alive.contains(&name),
+                alive: session.is_some(),
+                is_stopping: session.is_some_and(announces_shutdown),
                 info: decode(kv)?,
                 alloc: alloc.unwrap_or(Stored::absent(empty_alloc_record())),
                 name,
@@ -204,6 +215,7 @@ impl Store {
         Ok(Some(NodeSnapshot {
             name: name.clone(),
             alive: !session.is_empty(),
+            is_stopping: session.iter().any(announces_shutdown),
             info: decode(info)?,
             alloc: alloc.unwrap_or(Stored::absent(empty_alloc_record())),
         }))

@@ -184,10 +184,12 @@ impl Store {
     ) -> Result<bool, StoreError> {
         let record = &stored.value;
         // Only a shared volume can be handed to another node when its reconciler is gone or unable to work.
+        // A node that is shutting down may still have the volume open.
         let is_reconciler_lost = record.volume.reconciler().is_some_and(|name| {
             let reconciler = nodes.iter().find(|node| node.name.as_str() == name);
             record.volume.class.is_shared()
-                && reconciler.is_none_or(|node| !can_work_on_class(node, record.volume.class))
+                && reconciler
+                    .is_none_or(|node| !node.is_stopping && !can_work_on_class(node, record.volume.class))
         });
         let required_node = snapshot.pending_copy_node(record);
         let is_on_wrong_node = required_node.is_some_and(|node| record.volume.reconciler() != Some(node));

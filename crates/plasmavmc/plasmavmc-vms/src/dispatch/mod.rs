@@ -191,7 +191,7 @@ async fn refuse_unsupported_agent(scope: &Scope<'_>, subject: &Subject) -> Resul
         return Ok(());
     };
     let node = scope.store.node(&name).await?;
-    let has_unsupported_agent = node.is_some_and(|node| node.alive && !node.takes_work());
+    let has_unsupported_agent = node.is_some_and(|node| node.has_unsupported_agent());
     if has_unsupported_agent {
         return Err(ApiError::new(
             ErrorKind::FailedPrecondition,
