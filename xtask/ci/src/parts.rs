@@ -98,7 +98,7 @@ pub(crate) const KVM: Part = scenarios("kvm", &["functional::kvm", "performance"
 
 #[rustfmt::skip]
 pub(crate) static PARTS: &[Part] = &[
-    steps("lint", &["fmt", "tidy", "clippy", "deny", "lint", "console", "doc", "advisories"], Build::Standard),
+    steps("lint", &["fmt", "tidy", "clippy", "deny", "lint", "lint-kubernetes", "console", "doc", "advisories"], Build::Standard),
     KVM,
     steps("portable", &["portable"], Build::None),
     steps("mutants", &["mutants"], Build::Standard),

@@ -263,6 +263,8 @@ impl Plan<'_> {
             // The linter and the tests compile the same Go packages. The linter runs first, so that the tests
             // reuse its packages instead of compiling them at the same time.
             self.step("lint", Lane::First, "scripts/lint"),
+            // Vetting compiles Kubernetes's libraries, which takes minutes and of which the tests need only some.
+            self.step("lint-kubernetes", Lane::Background, "scripts/lint --kubernetes"),
             self.step("console", Lane::Background, "scripts/check-console"),
         ];
         for (name, system, standard_seeds, full_seeds) in SIMULATIONS {
@@ -325,7 +327,7 @@ mod tests {
     /// Fails if a step is removed from a level.
     #[test]
     fn each_level_has_its_steps() {
-        let checks = "test clippy deny lint console sim sim-chainfire sim-flaredb sim-stores sim-fence";
+        let checks = "test clippy deny lint lint-kubernetes console sim sim-chainfire sim-flaredb sim-stores sim-fence";
         assert_eq!(names(&steps(Level::Quick)), "fmt build tidy test clippy");
         assert_eq!(names(&steps(Level::Standard)), format!("fmt build tidy {checks}"));
         assert_eq!(

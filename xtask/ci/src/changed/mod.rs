@@ -186,6 +186,9 @@ impl Workspace {
         if !is_document && !file.ends_with(".rs") {
             selection.steps.insert("lint");
         }
+        if is_within(file, "kubernetes") || is_within(file, "sdk") {
+            selection.steps.insert("lint-kubernetes");
+        }
         if file.ends_with(".toml") {
             selection.steps.insert("deny");
         }
