@@ -21,23 +21,29 @@ mount --rbind /dev "$root/dev"
 mount -t tmpfs tmpfs "$root/run"
 mount --bind "$folder/share" "$root/mnt"
 
-if mkdir "$folder/layer/booted" 2>/dev/null; then
-  for target in basic graphical local-fs multi-user paths sockets sysinit timers; do
-    rm -rf "$root/etc/systemd/system/$target.target.wants" "$root/usr/lib/systemd/system/$target.target.wants"
-  done
-  mkdir -p "$root/etc/systemd/system/multi-user.target.wants"
-  ln -s /usr/lib/systemd/system/systemd-journald.service "$root/etc/systemd/system/multi-user.target.wants/"
-  : >"$root/etc/fstab"
-  : >"$root/etc/machine-id"
-  rm -rf "$root/var/lib/hearth" "$root/etc/hearth"
-  rm -f "$root"/etc/systemd/system/hearth*.service
-  # A watchdog in /dev is the real machine's.
-  printf '[Manager]\nRebootWatchdogSec=0\n' >"$root/etc/systemd/system.conf"
-fi
+is_first_boot=false
+if mkdir "$folder/layer/booted" 2>/dev/null; then is_first_boot=true; fi
 
 cd "$root"
 mkdir run/old
 pivot_root . run/old
 umount -l /run/old
+
+# Files are changed only now: before pivot_root, a symbolic link could lead out of the overlay to the host's own files.
+if $is_first_boot; then
+  for target in basic graphical local-fs multi-user paths sockets sysinit timers; do
+    rm -rf "/etc/systemd/system/$target.target.wants" "/usr/lib/systemd/system/$target.target.wants"
+  done
+  mkdir -p /etc/systemd/system/multi-user.target.wants
+  ln -s /usr/lib/systemd/system/systemd-journald.service /etc/systemd/system/multi-user.target.wants/
+  : >/etc/fstab
+  : >/etc/machine-id
+  # The host may run a Hearth of its own.
+  rm -rf /var/lib/hearth /etc/hearth /usr/local/lib/hearth /root/.config/hearth /root/.local/share/hearth
+  rm -rf /etc/systemd/system/hearth* /usr/lib/systemd/system/hearth*
+  # A watchdog in /dev is the real machine's.
+  printf '[Manager]\nRebootWatchdogSec=0\n' >/etc/systemd/system.conf
+fi
+
 : >/mnt/init-started
 exec env -i container=test PATH=/usr/sbin:/usr/bin:/sbin:/bin /lib/systemd/systemd --unit=multi-user.target --log-level=notice

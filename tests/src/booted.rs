@@ -119,6 +119,7 @@ impl SystemdMachine {
             ))
             .arg(program)
             .env("HOME", "/root")
+            .env("XDG_CONFIG_HOME", "/root/.config")
             .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
     }
 
@@ -156,5 +157,35 @@ impl Drop for SystemdMachine {
         if let Err(error) = cleanup_result {
             eprintln!("{error:#}");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Files that a host has once Hearth has been installed and used on it.
+    const HOST_FILES: &str = "/var/lib/hearth/node.toml /etc/hearth/machine /root/.config/hearth/config.toml \
+        /root/.local/share/hearth/ca.crt /usr/lib/systemd/system/hearth.service /etc/systemd/system/hearth.service \
+        /etc/systemd/system/hearth-guests.service.d/local.conf /usr/local/lib/hearth/bin/hearthd";
+
+    #[test]
+    fn a_new_machine_inherits_nothing_from_a_hearth_on_the_host() -> Result<()> {
+        let Some(sandbox) = Sandbox::enter(&[])? else {
+            return Ok(());
+        };
+        let Some(machine) = SystemdMachine::start(&sandbox)? else {
+            return Ok(());
+        };
+        let create_files = format!("for file in {HOST_FILES}; do install -D /dev/null $file; done");
+        machine.run("sh").arg("-ec").arg(create_files).ok()?;
+
+        // Without this marker, the next boot is a first boot, and the files count as the host's.
+        fs::remove_dir(sandbox.path().join("layer/booted"))?;
+        let machine = machine.reboot()?;
+        let inherited = machine.run("ls").words(HOST_FILES).run()?;
+        assert_eq!(inherited.stdout, "");
+        assert_eq!(inherited.code, Some(2), "{inherited}");
+        Ok(())
     }
 }
