@@ -109,20 +109,22 @@ impl App {
     }
 }
 
-/// Adds the IDs of the views among `zones` to the error for a name that has no version without a view.
-pub(super) fn hint_at_views<'a>(
+/// Explains a `reference` that selects none of the versions of a zone. Returns `error` unchanged unless it is
+/// `NotFound` and the caller may use some version.
+pub(super) fn explain_missing_version<'a>(
     error: ApiError,
-    zones: impl Iterator<Item = &'a Arc<PrimaryZone>>,
+    reference: &str,
+    permitted_versions: impl Iterator<Item = &'a Arc<PrimaryZone>>,
 ) -> ApiError {
-    let views = zones.filter(|zone| zone.options().view.is_some());
-    let ids: Vec<String> = views.map(|zone| format!("`{}`", zone.reference())).collect();
+    let ids = Vec::from_iter(permitted_versions.map(|zone| format!("`{}`", zone.reference())));
     if error.kind != ErrorKind::NotFound || ids.is_empty() {
         return error;
     }
-    error.hint(format!(
-        "the zone exists only in views; select {}",
-        ids.join(" or ")
-    ))
+    ApiError::new(
+        ErrorKind::NotFound,
+        format!("this zone has no version `{reference}`"),
+    )
+    .hint(format!("select {}", ids.join(" or ")))
 }
 
 /// Warns if some clients of a view get a later version of the zone, because that has a wider audience.

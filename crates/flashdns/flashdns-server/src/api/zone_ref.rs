@@ -150,6 +150,11 @@ impl App {
             candidates.sort_by_key(|zone| zone.is_private());
         }
 
+        let explain = |error: ApiError| {
+            let permitted = primaries.named(&name).filter(|zone| check(zone).is_ok());
+            super::views::explain_missing_version(error, reference, permitted)
+        };
+
         // Without a public zone, a plain name selects a built-in or secondary zone before a private one.
         let has_public = candidates.iter().any(|zone| !zone.is_private());
         if project.is_none() && !has_public {
@@ -162,13 +167,12 @@ impl App {
                             .hint(format!("select one as `{name}@PROJECT`")));
                     }
                 }
-                builtin => {
-                    let visible = primaries.named(&name).filter(|zone| is_visible(zone));
-                    return builtin.map_err(|error| super::views::hint_at_views(error, visible));
-                }
+                builtin => return builtin.map_err(explain),
             }
         }
-        let zone = candidates.first().ok_or(Denied::Invisible)?;
+        let zone = candidates
+            .first()
+            .ok_or_else(|| explain(Denied::Invisible.into()))?;
         check(zone)?;
         Ok(ZoneRef::Primary(Arc::clone(zone)))
     }

@@ -286,10 +286,16 @@ async fn requests_reach_the_version_that_they_name() {
     ] {
         fixture.call("p-admin", request, Value::Null, 404).await;
     }
-    let error = fixture
-        .set_records("p-admin", "corp.example", &["a.corp.example A 192.0.2.9"], 404)
-        .await;
-    assert!(error.to_string().contains(INSIDE), "{error}");
+    for zone in ["corp.example", "corp.example@p", "corp.example@p:no"] {
+        let error = fixture
+            .set_records("p-admin", zone, &["a.corp.example A 192.0.2.9"], 404)
+            .await;
+        assert_eq!(
+            error["error"]["message"],
+            format!("this zone has no version `{zone}`")
+        );
+        assert!(error.to_string().contains(INSIDE), "{error}");
+    }
     assert_eq!([www(1), www(2)], ["", "192.0.2.3"]);
     fixture.server.stop().await;
 }
@@ -445,13 +451,17 @@ async fn no_project_shadows_another_through_a_view() {
     fixture
         .call("q-admin", "PATCH /v1/zones/only.view.example@q", publish, 409)
         .await;
-    fixture
-        .call("q-admin", &format!("GET /v1/zones/{INSIDE}"), Value::Null, 404)
+    // Another project's versions look like a zone that does not exist.
+    let absent = fixture
+        .call("q-admin", "GET /v1/zones/absent.example@p", Value::Null, 404)
         .await;
-    let error = fixture
-        .call("q-admin", "GET /v1/zones/corp.example", Value::Null, 404)
-        .await;
-    assert!(!error.to_string().contains("inside"), "{error}");
+    for zone in [INSIDE, "corp.example", "corp.example@p:no"] {
+        let error = fixture
+            .call("q-admin", &format!("GET /v1/zones/{zone}"), Value::Null, 404)
+            .await;
+        assert_eq!(error["error"]["message"], absent["error"]["message"], "{zone}");
+        assert!(!error.to_string().contains("inside"), "{error}");
+    }
     let secondary = json!({"name": "only.view.example", "primaries": [fixture.server.dns]});
     fixture.call("root", "POST /v1/zones", secondary, 409).await;
 
