@@ -43,6 +43,15 @@ pub(crate) enum DrainState {
     Draining,
 }
 
+/// What a node's session key says.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum SessionState {
+    #[default]
+    Absent,
+    Running,
+    Stopping,
+}
+
 /// The values of one node's keys, each with the revision at which it was last seen.
 #[derive(Debug, Default)]
 struct CachedNode {
@@ -50,8 +59,7 @@ struct CachedNode {
     info_revision: i64,
     alloc: Option<Stored<AllocRecord>>,
     alloc_revision: i64,
-    alive: bool,
-    is_stopping: bool,
+    session: SessionState,
     session_revision: i64,
     /// Set if the allocation record cannot be decoded. The node's free capacity is then unknown, so nothing
     /// may be placed on it.
@@ -80,6 +88,10 @@ fn parse_node_key(key: &[u8]) -> Option<(Name, NodeKeyKind)> {
 }
 
 impl CachedNode {
+    fn is_alive(&self) -> bool {
+        self.session != SessionState::Absent
+    }
+
     fn revision(&self, kind: &NodeKeyKind) -> i64 {
         match kind {
             NodeKeyKind::Info => self.info_revision,
@@ -103,8 +115,8 @@ impl CachedNode {
         }
         Some(NodeSnapshot {
             name: name.clone(),
-            alive: self.alive,
-            is_stopping: self.alive && self.is_stopping,
+            alive: self.is_alive(),
+            is_stopping: self.session == SessionState::Stopping,
             info: self.info.clone()?,
             // A node without claims has no `alloc` key. Chainfire gives a missing key the revision 0.
             alloc: self.alloc.clone().unwrap_or(Stored {
@@ -140,10 +152,8 @@ impl Inner {
                 entry.alloc = decode_or_log(kv);
                 entry.is_alloc_corrupt = entry.alloc.is_none();
             }
-            NodeKeyKind::Session => {
-                entry.alive = true;
-                entry.is_stopping = announces_shutdown(kv);
-            }
+            NodeKeyKind::Session if announces_shutdown(kv) => entry.session = SessionState::Stopping,
+            NodeKeyKind::Session => entry.session = SessionState::Running,
         }
         self.update_cluster(&name);
     }
@@ -165,7 +175,7 @@ impl Inner {
                 entry.alloc = None;
                 entry.is_alloc_corrupt = false;
             }
-            NodeKeyKind::Session => entry.alive = false,
+            NodeKeyKind::Session => entry.session = SessionState::Absent,
         }
         *entry.revision_mut(&kind) = revision;
         self.update_cluster(&name);
@@ -374,7 +384,7 @@ impl NodeCache {
     /// Returns whether a node is up, and its agent has `feature`.
     pub fn is_up_with_feature(&self, node: &Name, feature: &str) -> bool {
         let inner = self.lock();
-        let entry = inner.entries.get(node).filter(|entry| entry.alive);
+        let entry = inner.entries.get(node).filter(|entry| entry.is_alive());
         let info = entry.and_then(|entry| entry.info.as_ref());
         info.is_some_and(|info| info.value.features.iter().any(|each| each == feature))
     }
