@@ -56,6 +56,7 @@ async fn sweep_frees_only_resources_known_to_have_no_owner() {
     check_deleted_vm(&fixture).await;
     check_assignments(&fixture).await;
     check_replica_tasks(&fixture).await;
+    check_reconciler_of_shared_volume(&fixture).await;
 }
 
 /// The state of the store in which the sweep finds a VM's claims.
@@ -162,6 +163,26 @@ async fn check_assignments(fixture: &StoreFixture) {
         fixture.sweep().await;
         assert_eq!(fixture.has_key(&key).await, is_migration_target, "{node}");
     }
+}
+
+/// A node that is shutting down may still have a shared volume open, so it keeps the volume until its session
+/// ends.
+async fn check_reconciler_of_shared_volume(fixture: &StoreFixture) {
+    fixture.reset().await;
+    let mut shared = volume(StorageClass::Shared);
+    shared.volume = shared.volume.assign_reconciler(lost_node().as_str());
+    fixture.put_volume(&shared).await;
+    let reconciler_after_sweep = async || {
+        fixture.sweep().await;
+        name(fixture.volume().await.value.volume.reconciler().unwrap())
+    };
+
+    let session_key = keys::session(&lost_node());
+    fixture.put_text(&session_key, r#"{"is_stopping": true}"#).await;
+    assert_eq!(reconciler_after_sweep().await, lost_node());
+
+    fixture.write(vec![Op::delete(session_key)]).await;
+    assert_eq!(reconciler_after_sweep().await, healthy_node());
 }
 
 /// The task that deletes a replica remains until it is done or its node is removed.
