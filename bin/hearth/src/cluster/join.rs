@@ -554,6 +554,7 @@ async fn retry_membership_change(
         let reason = match attempt().await {
             Ok(MembershipChange::Done) => return Ok(()),
             Ok(MembershipChange::NotAMember) => "this node was removed from the cluster".to_owned(),
+            Err(error) if error.is_learner_behind() => "it is still copying the cluster's data".to_owned(),
             Err(error) => error.to_string(),
         };
         if started.elapsed() > MEMBERSHIP_CHANGE_TIMEOUT {

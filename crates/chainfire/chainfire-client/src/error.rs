@@ -82,6 +82,11 @@ impl Error {
         }
     }
 
+    /// Whether a learner was not promoted because it has not yet caught up with the leader.
+    pub fn is_learner_behind(&self) -> bool {
+        matches!(self, Error::Etcd { message, .. } if message.contains("in sync with leader"))
+    }
+
     /// Whether it is safe to retry the call immediately, with a chance of success.
     pub fn is_retryable(&self) -> bool {
         matches!(self, Error::NoLeader | Error::Unavailable { .. } | Error::Timeout)

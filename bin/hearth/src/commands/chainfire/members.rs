@@ -85,9 +85,7 @@ fn with_hint<T>(result: chainfire_client::Result<T>) -> Result<T> {
             Error::Etcd { message, .. } if message.contains("enough started members") => {
                 "start the stopped members first: this change would cost the cluster its quorum"
             }
-            Error::Etcd { message, .. } if message.contains("in sync with leader") => {
-                "the learner has not caught up yet; retry shortly"
-            }
+            _ if error.is_learner_behind() => "the learner has not caught up yet; retry shortly",
             _ => "",
         };
         fail(kind, error.to_string(), hint)
