@@ -142,10 +142,10 @@ impl Plan<'_> {
     /// Returns a step that runs the tests which match all of `filters` and the user's filter.
     fn nextest(&self, name: &'static str, lane: Lane, filters: &[String]) -> Step {
         let level = self.options.level.name();
-        // Below the full level, a test spends about half of its time waiting, so two run per core. More would
-        // only slow each other down.
-        let tests_per_core = if self.is_full() { 1 } else { 2 };
-        let threads = std::thread::available_parallelism().map_or(2, usize::from) * tests_per_core;
+        let cores = std::thread::available_parallelism().map_or(2, usize::from);
+        // Below the full level, a test spends about 60 % of its time waiting, so five run on two cores. More
+        // would only slow each other down.
+        let threads = if self.is_full() { cores } else { cores * 5 / 2 };
         let mut script = format!(
             "{} --profile {level} --test-threads {threads}",
             self.build.nextest()
