@@ -1,4 +1,4 @@
-//! Carries a zone's signatures over a restart.
+//! Carries a zone's signatures over a restart or a reload.
 //!
 //! ```text
 //!   fingerprint of the keys u64 | the NSEC3 parameters' length u16 | NSEC3 parameters | rows (see `node`)
@@ -68,6 +68,16 @@ impl Snapshot {
         self.rendered
             .as_ref()
             .is_some_and(|cache| !cache.load().is_empty())
+    }
+
+    /// Fills an empty render cache from `previous`, which is the same zone before it was loaded again.
+    pub fn inherit_signatures(&self, previous: &Self) {
+        if let Some(cache) = &self.rendered
+            && let Some(previous_cache) = &previous.rendered
+            && !self.has_cached_signatures()
+        {
+            cache.store(previous_cache.load_full());
+        }
     }
 
     /// Fills an empty render cache from the bytes of [`Self::save_signatures`]. Signs nothing.

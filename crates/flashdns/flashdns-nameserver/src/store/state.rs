@@ -522,6 +522,7 @@ impl State {
             }
         }
         next.update_unsignable_metric();
+        next.inherit_signatures(self);
         std::mem::swap(&mut next.table, &mut self.table);
         // Other tasks hold clones of the journal's `Arc`, so replace only its contents.
         let journal = std::mem::take(&mut *lock(&next.journal));

@@ -3,6 +3,7 @@
 use std::{fs, net::UdpSocket, path::Path};
 
 use flashdns_core::Rtype;
+use flashdns_server::Server;
 use serde_json::{Value, json};
 use test_env::wait;
 
@@ -10,7 +11,7 @@ use super::{
     ZoneFixture,
     signing::{REAL_TIME, ZONE},
 };
-use crate::common::{TestCluster, WAIT_TIMEOUT, wire};
+use crate::common::{TestCluster, WAIT_TIMEOUT, dig_until, wire};
 
 const HOSTS: usize = 20;
 const FLOOD_QUERIES: usize = 300;
@@ -33,25 +34,27 @@ fn is_answered(fixture: &ZoneFixture, name: &str) -> bool {
     !wire::is_truncated(&reply)
 }
 
+async fn signatures_made(fixture: &ZoneFixture) -> u64 {
+    let metric = "flashdns_signatures_made_total";
+    fixture.server.metric(&fixture.env.pki, metric).await
+}
+
 /// Returns the number of complete replies, and of signatures that they have cost.
 async fn flood(fixture: &ZoneFixture) -> (u64, u64) {
-    let metric = async |name| fixture.server.metric(&fixture.env.pki, name).await;
     wait::until_async("the zone is signed", WAIT_TIMEOUT, async || {
-        metric("flashdns_signing_backlog").await == 0
+        let metric = "flashdns_signing_backlog";
+        fixture.server.metric(&fixture.env.pki, metric).await == 0
     })
     .await;
-    let before = metric("flashdns_signatures_made_total").await;
+    let before = signatures_made(fixture).await;
     let names = (0..FLOOD_QUERIES).map(|number| format!("missing{number}.{ZONE}"));
     let answered = names.filter(|name| is_answered(fixture, name)).count();
-    (
-        answered as u64,
-        metric("flashdns_signatures_made_total").await - before,
-    )
+    (answered as u64, signatures_made(fixture).await - before)
 }
 
 async fn wait_for_chain(fixture: &ZoneFixture) {
     // Only a denial from the chain names the next host.
-    crate::common::dig_until(
+    dig_until(
         fixture.server.dns,
         &["h7x.signed.example", "+norecurse", "+dnssec"],
         |reply| reply.text.contains("h8.signed"),
@@ -90,10 +93,6 @@ async fn missing_names_cost_no_signature_through_changes_and_restarts() {
         assert!(answer.starts_with(address), "{answer}");
     }
 
-    let signatures_made = async |fixture: &ZoneFixture| {
-        let metric = "flashdns_signatures_made_total";
-        fixture.server.metric(&fixture.env.pki, metric).await
-    };
     let fixture = restart(fixture, |_| {}).await;
     assert_eq!(flood(&fixture).await, (FLOOD_QUERIES as u64, 0));
     assert_eq!(signatures_made(&fixture).await, 0);
@@ -118,6 +117,33 @@ async fn missing_names_cost_no_signature_through_changes_and_restarts() {
     server.await.stop().await;
     let directory = fixture.config.service.data_dir.join("signatures");
     assert_eq!(fs::read_dir(directory).unwrap().count(), 0);
+}
+
+/// A starting server replays the last hour, in which this zone is created again without any signatures.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_replay_at_a_start_keeps_the_signatures_of_a_new_zone() {
+    let Some(mut fixture) = ZoneFixture::new().await else {
+        return;
+    };
+    fixture.create_signed_zone(HOSTS, REAL_TIME).await;
+    wait_for_chain(&fixture).await;
+    fixture.server.stop().await;
+
+    // The server reads the files when it binds. Without them, the signer cannot hide a loss by reading them again.
+    let server = Server::bind(&fixture.config).await.unwrap();
+    fs::remove_dir_all(fixture.config.service.data_dir.join("signatures")).unwrap();
+    fixture.server = fixture.env.start(server, Some(fixture.iam.authorizer()));
+    fixture.server.wait_until_serving().await;
+    // A new name is served only after the replay.
+    fixture.env.publish("web", &["10.0.0.2"]).await;
+    dig_until(fixture.server.dns, &["web.default.hearth.internal"], |reply| {
+        reply.answer.len() == 1
+    })
+    .await;
+
+    assert_eq!(flood(&fixture).await, (FLOOD_QUERIES as u64, 0));
+    assert_eq!(signatures_made(&fixture).await, 0);
+    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

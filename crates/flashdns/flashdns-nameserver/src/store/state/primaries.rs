@@ -29,6 +29,18 @@ impl State {
         files.restore_at_start(&self.primaries);
     }
 
+    /// Takes over the signatures of `served`. A replay leaves none to a zone whose signing began within it.
+    pub(super) fn inherit_signatures(&self, served: &Self) {
+        for zone in self.primaries.iter() {
+            if let Some(previous) = served.primaries.by_id.get(&zone.id) {
+                zone.tree().inherit_signatures(previous.tree());
+            }
+        }
+        let any_serial = 0;
+        let built_in = self.catalog.snapshot(any_serial);
+        built_in.inherit_signatures(&served.catalog.snapshot(any_serial));
+    }
+
     pub(super) fn remove_primary(&mut self, id: &str) {
         self.primaries_changed = true;
         if let Some(name) = self.unload_primary(id) {
