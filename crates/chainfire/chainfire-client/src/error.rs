@@ -84,7 +84,17 @@ impl Error {
 
     /// Whether a learner was not promoted because it has not yet caught up with the leader.
     pub fn is_learner_behind(&self) -> bool {
-        matches!(self, Error::Etcd { message, .. } if message.contains("in sync with leader"))
+        self.has_etcd_text("in sync with leader")
+    }
+
+    /// Whether a change of the membership was refused because the started members would not form a quorum.
+    pub fn lacks_started_members(&self) -> bool {
+        self.has_etcd_text("not enough started members")
+    }
+
+    /// etcd's protocol tells errors of the same code apart only by their text.
+    fn has_etcd_text(&self, text: &str) -> bool {
+        matches!(self, Error::Etcd { message, .. } if message.contains(text))
     }
 
     /// Whether it is safe to retry the call immediately, with a chance of success.

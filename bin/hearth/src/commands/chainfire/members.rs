@@ -82,7 +82,7 @@ fn with_hint<T>(result: chainfire_client::Result<T>) -> Result<T> {
             Error::UnknownOutcome { .. } => {
                 "check with `hearth chainfire member list` whether the change was applied before retrying"
             }
-            Error::Etcd { message, .. } if message.contains("enough started members") => {
+            _ if error.lacks_started_members() => {
                 "start the stopped members first: this change would cost the cluster its quorum"
             }
             _ if error.is_learner_behind() => "the learner has not caught up yet; retry shortly",
