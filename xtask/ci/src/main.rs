@@ -168,6 +168,9 @@ impl Driver {
             String::from_iter(skips.iter().map(|skip| format!("{skip}\n"))),
         )?;
         print!("{times}{}", skips::sum_by_reason(&skips));
+        for result in results {
+            print!("{}", result.brief_failures);
+        }
         println!("logs, every skip and the time of every test: {}", logs.display());
         if let Some(line) = self.expected_skips.missing_tools_line(&skips) {
             println!("{line}");

@@ -13,6 +13,8 @@ use crate::skips::{self, ExpectedSkips, Skip};
 pub(crate) const SKIP_MARKER: &str = "SKIPPED: ";
 /// Number of trailing output lines printed for a failed check.
 const TAIL_LINES: usize = 80;
+/// Number of lines that the summary of a run repeats for a failed check.
+const CAUSE_LINES: usize = 4;
 /// Number of slowest tests listed in every run.
 const SLOWEST_TEST_COUNT: usize = 25;
 
@@ -127,6 +129,16 @@ impl Check {
         self.skips().find(|reason| !expected.contains(reason))
     }
 
+    /// Returns the lines that most likely say why the check has failed: its last panic or error, or else its end.
+    fn cause(&self) -> String {
+        let lines = Vec::from_iter(self.output.lines());
+        let starts_cause = |line: &&str| line.contains(" panicked at ") || line.starts_with("Error: ");
+        match lines.iter().rposition(starts_cause) {
+            Some(start) => quote(lines[start..].iter().copied().take(CAUSE_LINES)),
+            None => tail(&self.output, CAUSE_LINES),
+        }
+    }
+
     fn count(&self, expected: &ExpectedSkips) -> Counts {
         if !self.succeeded || self.unexpected_skip(expected).is_some() {
             Counts::FAILED
@@ -221,6 +233,17 @@ impl Results {
         text
     }
 
+    /// Formats every failure in a few lines, for the end of a run. CI may keep only that end.
+    pub(crate) fn brief_failures(&self, expected: &ExpectedSkips) -> String {
+        let failed = self
+            .checks
+            .iter()
+            .filter(|check| check.count(expected).failed > 0);
+        failed
+            .map(|check| format!("FAILED: {}\n{}", check.name, check.cause()))
+            .collect()
+    }
+
     pub(crate) fn details(&self, expected: &ExpectedSkips) -> String {
         format!(
             "   slowest tests:\n{}{}",
@@ -233,11 +256,11 @@ impl Results {
 /// Returns the last `count` lines of a program's output, each with a quotation prefix.
 pub(crate) fn tail(output: &str, count: usize) -> String {
     let omitted_lines = output.lines().count().saturating_sub(count);
-    let mut text = String::new();
-    for line in output.lines().skip(omitted_lines) {
-        let _ = writeln!(text, "   | {line}");
-    }
-    text
+    quote(output.lines().skip(omitted_lines))
+}
+
+fn quote<'a>(lines: impl Iterator<Item = &'a str>) -> String {
+    lines.map(|line| format!("   | {line}\n")).collect()
 }
 
 #[cfg(test)]
@@ -322,6 +345,21 @@ SKIPPED: not supported on this machine: no KVM</system-out></testcase>
         assert_eq!(
             results.problems(&expected(Level::Standard)),
             "   FLAKY: a racy\n   | why it failed\n"
+        );
+    }
+
+    #[test]
+    fn the_brief_form_of_a_failure_has_its_cause() {
+        let brief =
+            |output| Results::from_step("a", false, output).brief_failures(&expected(Level::Standard));
+        assert_eq!(
+            brief("log\nthread 'a' panicked at a.rs:1:\nnot equal\nleft\nright\nstack backtrace:\n0: frame"),
+            "FAILED: a\n   | thread 'a' panicked at a.rs:1:\n   | not equal\n   | left\n   | right\n"
+        );
+        assert_eq!(brief("log\nError: no guest"), "FAILED: a\n   | Error: no guest\n");
+        assert_eq!(
+            brief("1\n2\n3\n4\n5"),
+            "FAILED: a\n   | 2\n   | 3\n   | 4\n   | 5\n"
         );
     }
 

@@ -22,6 +22,7 @@ pub(crate) struct StepResult {
     pub(crate) cpu_time: Duration,
     pub(crate) counts: Counts,
     pub(crate) skips: Vec<Skip>,
+    pub(crate) brief_failures: String,
 }
 
 impl StepResult {
@@ -36,6 +37,7 @@ impl StepResult {
             cpu_time: Duration::ZERO,
             counts: Counts::SKIPPED,
             skips: vec![skip],
+            brief_failures: String::new(),
         }
     }
 }
@@ -104,6 +106,7 @@ impl Runner<'_> {
             cpu_time: outcome.cpu_time,
             counts,
             skips: results.skips(),
+            brief_failures: results.brief_failures(self.expected_skips),
         })
     }
 
