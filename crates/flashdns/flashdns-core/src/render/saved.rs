@@ -71,12 +71,15 @@ impl Snapshot {
     }
 
     /// Fills an empty render cache from `previous`, which is the same zone before it was loaded again.
+    /// Signatures of other keys are left out, because validators may no longer trust those keys.
     pub fn inherit_signatures(&self, previous: &Self) {
         if let Some(cache) = &self.rendered
             && let Some(previous_cache) = &previous.rendered
             && !self.has_cached_signatures()
         {
-            cache.store(previous_cache.load_full());
+            let mut renderings = Vec::clone(&previous_cache.load());
+            renderings.retain(|rendering| self.signing.values().any(|zone| rendering.has_keys_of(zone)));
+            cache.store(Arc::new(renderings));
         }
     }
 

@@ -96,9 +96,21 @@ fn zone(denial: Option<Denial>, signer: Arc<CountingSigner>) -> Catalog {
     catalog
         .add_zone_records(&name("z"), &soa[0], sets("60 NS ns."))
         .unwrap();
+    set_key(&mut catalog, [7; keys::PUBLIC_KEY_LEN], denial, signer);
+    catalog.set_inputs(RenderInputs::default());
+    catalog.track_changes(true);
+    catalog
+}
+
+fn set_key(
+    catalog: &mut Catalog,
+    public_key: [u8; keys::PUBLIC_KEY_LEN],
+    denial: Option<Denial>,
+    signer: Arc<CountingSigner>,
+) {
     let is_ksk = true;
     let key = ZoneKey {
-        dnskey: keys::dnskey(is_ksk, &[7; keys::PUBLIC_KEY_LEN]),
+        dnskey: keys::dnskey(is_ksk, &public_key),
         signs_keys: true,
         signs_data: true,
         signer,
@@ -114,9 +126,6 @@ fn zone(denial: Option<Denial>, signer: Arc<CountingSigner>) -> Catalog {
         &name("z"),
         denial.map(|denial| zone.with_denial(denial).unwrap().with_chain(true)),
     );
-    catalog.set_inputs(RenderInputs::default());
-    catalog.track_changes(true);
-    catalog
 }
 
 fn axfr_records(tree: &Snapshot) -> BTreeSet<Rr> {
@@ -405,6 +414,29 @@ fn saved_signatures_are_used_only_for_the_same_records_and_parameters() {
         let signatures = signer.take_counts().deterministic;
         assert!(expected_signatures.contains(&signatures), "{signatures}");
         assert_eq!(axfr_records(&tree), from_scratch(&tree));
+    }
+}
+
+#[test]
+fn a_reloaded_zone_inherits_only_the_signatures_of_its_own_keys() {
+    for denial in denial_modes() {
+        let previous = zone_with_hosts(denial.clone(), Arc::default(), "192.0.2.1").snapshot(1);
+        previous.sign_ahead(NO_MEMORY_LIMIT, &never_pause);
+
+        let signer = Arc::new(CountingSigner::default());
+        let reloaded = zone_with_hosts(denial.clone(), signer.clone(), "192.0.2.1").snapshot(1);
+        reloaded.inherit_signatures(&previous);
+        assert_eq!(replies(&reloaded), replies(&previous));
+        reloaded.sign_ahead(NO_MEMORY_LIMIT, &never_pause);
+        let counts = signer.take_counts();
+        assert_eq!(counts.online + counts.deterministic, 0);
+
+        // Validators may no longer trust the previous key.
+        let mut catalog = zone_with_hosts(denial.clone(), Arc::default(), "192.0.2.1");
+        set_key(&mut catalog, [8; keys::PUBLIC_KEY_LEN], denial, Arc::default());
+        let with_new_key = catalog.snapshot(2);
+        with_new_key.inherit_signatures(&previous);
+        assert_eq!(with_new_key.signed_serial(KEYS_CREATED_S), 2);
     }
 }
 

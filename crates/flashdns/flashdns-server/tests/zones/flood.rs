@@ -39,13 +39,17 @@ async fn signatures_made(fixture: &ZoneFixture) -> u64 {
     fixture.server.metric(&fixture.env.pki, metric).await
 }
 
-/// Returns the number of complete replies, and of signatures that they have cost.
-async fn flood(fixture: &ZoneFixture) -> (u64, u64) {
+async fn wait_for_signer(fixture: &ZoneFixture) {
     wait::until_async("the zone is signed", WAIT_TIMEOUT, async || {
         let metric = "flashdns_signing_backlog";
         fixture.server.metric(&fixture.env.pki, metric).await == 0
     })
     .await;
+}
+
+/// Returns the number of complete replies, and of signatures that they have cost.
+async fn flood(fixture: &ZoneFixture) -> (u64, u64) {
+    wait_for_signer(fixture).await;
     let before = signatures_made(fixture).await;
     let names = (0..FLOOD_QUERIES).map(|number| format!("missing{number}.{ZONE}"));
     let answered = names.filter(|name| is_answered(fixture, name)).count();
@@ -127,6 +131,7 @@ async fn the_replay_at_a_start_keeps_the_signatures_of_a_new_zone() {
     };
     fixture.create_signed_zone(HOSTS, REAL_TIME).await;
     wait_for_chain(&fixture).await;
+    wait_for_signer(&fixture).await;
     fixture.server.stop().await;
 
     // The server reads the files when it binds. Without them, the signer cannot hide a loss by reading them again.
