@@ -129,8 +129,14 @@ impl Check {
         self.skips().find(|reason| !expected.contains(reason))
     }
 
-    /// Returns the lines that most likely say why the check has failed: its last panic or error, or else its end.
-    fn cause(&self) -> String {
+    /// Returns the lines that most likely say why the check has failed: an unexpected skip, its last panic or
+    /// error, or else its end.
+    fn cause(&self, expected: &ExpectedSkips) -> String {
+        if self.succeeded
+            && let Some(reason) = self.unexpected_skip(expected)
+        {
+            return format!("   this skip is not in {}: {reason}\n", skips::FILE);
+        }
         let lines = Vec::from_iter(self.output.lines());
         let starts_cause = |line: &&str| line.contains(" panicked at ") || line.starts_with("Error: ");
         match lines.iter().rposition(starts_cause) {
@@ -240,7 +246,7 @@ impl Results {
             .iter()
             .filter(|check| check.count(expected).failed > 0);
         failed
-            .map(|check| format!("FAILED: {}\n{}", check.name, check.cause()))
+            .map(|check| format!("FAILED: {}\n{}", check.name, check.cause(expected)))
             .collect()
     }
 
@@ -356,6 +362,9 @@ SKIPPED: not supported on this machine: no KVM</system-out></testcase>
             brief("log\nthread 'a' panicked at a.rs:1:\nnot equal\nleft\nright\nstack backtrace:\n0: frame"),
             "FAILED: a\n   | thread 'a' panicked at a.rs:1:\n   | not equal\n   | left\n   | right\n"
         );
+        let skipped = Results::from_step("a", true, "SKIPPED: no etcd\nok");
+        let text = skipped.brief_failures(&expected(Level::Full));
+        assert!(text.ends_with("expected-skips.txt: no etcd\n"), "{text}");
         assert_eq!(brief("log\nError: no guest"), "FAILED: a\n   | Error: no guest\n");
         assert_eq!(
             brief("1\n2\n3\n4\n5"),
