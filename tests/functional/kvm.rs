@@ -198,7 +198,7 @@ fn check_hot_plug(control: &Machine, node: &mut Node) -> Result<()> {
     Ok(())
 }
 
-/// Compares QEMU's cgroup limits with those in `docs/guides/hosts.md`.
+/// Compares QEMU's cgroup limits with those in `docs/reference/hosts.md`.
 fn check_cgroup_limits(node: &mut Node, vcpus: u64, memory_mib: u64) -> Result<()> {
     // The third field of `/proc/PID/cgroup` is the path of the process's cgroup.
     let actual = in_qemu_process(
@@ -210,7 +210,7 @@ fn check_cgroup_limits(node: &mut Node, vcpus: u64, memory_mib: u64) -> Result<(
     let period_us = 100_000;
     let quota_us = (vcpus + 1) * period_us;
     let overhead_mib = memory_mib / 32 + 512;
-    let disk_cache_mib = 160;
+    let disk_cache_mib = 340;
     let max_memory_bytes = (memory_mib + overhead_mib + disk_cache_mib) << 20;
     let max_tasks = vcpus + 2048;
     let expected = format!("{quota_us} {period_us}\n{max_memory_bytes}\n{max_tasks}");

@@ -260,8 +260,8 @@ mod tests {
                 pid.to_string(),
                 // Three CPUs: one more than the guest has.
                 "300000 100000".into(),
-                // In MiB: 1024 for the guest, 32 + 512 of overhead, and 160 for each disk's caches.
-                (1888_u64 << 20).to_string(),
+                // In MiB: 1024 for the guest, 32 + 512 of overhead, and 340 for each disk's caches.
+                (2248_u64 << 20).to_string(),
                 io_max.unwrap_or_default()
             ]
         );
