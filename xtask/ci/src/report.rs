@@ -135,7 +135,7 @@ impl Check {
         if self.succeeded
             && let Some(reason) = self.unexpected_skip(expected)
         {
-            return format!("   this skip is not in {}: {reason}\n", skips::FILE);
+            return format!("   {}\n", describe_unexpected_skip(reason));
         }
         let lines = Vec::from_iter(self.output.lines());
         let starts_cause = |line: &&str| line.contains(" panicked at ") || line.starts_with("Error: ");
@@ -229,11 +229,7 @@ impl Results {
             if !check.succeeded {
                 let _ = write!(text, "   FAILED: {name}\n{}", tail(&check.output, TAIL_LINES));
             } else if let Some(reason) = check.unexpected_skip(expected) {
-                let _ = writeln!(
-                    text,
-                    "   FAILED: {name}: this skip is not in {}: {reason}",
-                    skips::FILE
-                );
+                let _ = writeln!(text, "   FAILED: {name}: {}", describe_unexpected_skip(reason));
             }
         }
         text
@@ -257,6 +253,10 @@ impl Results {
             self.problems(expected)
         )
     }
+}
+
+fn describe_unexpected_skip(reason: &str) -> String {
+    format!("this skip is not in {}: {reason}", skips::FILE)
 }
 
 /// Returns the last `count` lines of a program's output, each with a quotation prefix.
